@@ -38,6 +38,7 @@ pub(crate) mod registry;
 pub(crate) mod releases;
 mod report;
 pub(crate) mod restore;
+mod risks;
 pub(crate) mod route;
 pub(crate) mod run;
 pub(crate) mod seal;

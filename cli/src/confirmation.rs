@@ -27,3 +27,12 @@ pub(crate) fn ask(question: &str) -> anyhow::Result<String> {
     std::io::stdin().lock().read_line(&mut answer)?;
     Ok(answer.trim().to_owned())
 }
+
+/// Prints a prompt, and returns the user's next line in lower case.
+pub(crate) async fn read_answer(prompt: &str) -> anyhow::Result<String> {
+    write!(std::io::stderr(), "{prompt} ")?;
+    // A thread of its own lets Ctrl-C end the command.
+    let (sender, line) = tokio::sync::oneshot::channel();
+    std::thread::spawn(move || drop(sender.send(std::io::stdin().lines().next())));
+    Ok(line.await?.transpose()?.unwrap_or_default().trim().to_lowercase())
+}

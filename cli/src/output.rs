@@ -479,11 +479,20 @@ pub(crate) fn print_error(error: &anyhow::Error) {
     print_note(format!("{} {}", Tone::Bad.paint("skep:").bold().for_stderr(), format_error(error)));
 }
 
-/// Prints a warning to standard error, unless this process has printed it before.
+/// Prints a warning to standard error, unless this process has printed it before, or it is muted.
 pub(crate) fn print_warning(text: impl Display) {
-    if printed_warnings().insert(text.to_string()) {
+    let text = text.to_string();
+    if printed_warnings().insert(text.clone()) && !MUTED_WARNINGS.get().is_some_and(|muted| muted.contains(&text)) {
         print_note(format!("{} {text}", Tone::Busy.paint("warning:").bold().for_stderr()));
     }
+}
+
+static MUTED_WARNINGS: std::sync::OnceLock<BTreeSet<String>> = std::sync::OnceLock::new();
+
+/// Keeps [`print_warning`] from printing the warnings that the user has seen in an earlier command. [`all_warnings`] still
+/// has them. Only the first call has an effect.
+pub(crate) fn mute_warnings(known: BTreeSet<String>) {
+    MUTED_WARNINGS.get_or_init(|| known);
 }
 
 /// Returns whether an earlier warning has mentioned `cause`.

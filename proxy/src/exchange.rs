@@ -24,6 +24,7 @@ use crate::response_body::{ResponseBody, status_response};
 use crate::routing::{ActiveRoute, AuthService, RouteOptions};
 use crate::state::SharedState;
 use crate::targets::RouteTargets;
+use crate::task_wait::TaskWait;
 use crate::tasks::{Lease, Preference, TaskSet};
 use crate::upstream::Upstream;
 use crate::{entity_tag, error_page, headers, tunnel};
@@ -55,6 +56,7 @@ pub(crate) struct Exchange<'a> {
     pub(crate) id: &'a HeaderValue,
     pub(crate) state: &'a SharedState,
     pub(crate) thread: usize,
+    pub(crate) wait: &'a TaskWait,
 }
 
 impl Exchange<'_> {
@@ -150,6 +152,7 @@ impl Exchange<'_> {
         let adapt = |request: &mut Request<RequestBody>, target| {
             if std::mem::replace(&mut built_for, target) == target { Ok(()) } else { self.retarget(request, target) }
         };
+        self.wait.start();
         let (mut response, lease) = upstream.send(request, adapt).await?;
         if !route.sticky_cookie.is_empty() && sticky != Some(lease.task.address) {
             response.headers_mut().append(SET_COOKIE, self.sticky_cookie(&lease)?);
@@ -213,6 +216,7 @@ impl Exchange<'_> {
         check.headers_mut().insert(HOST, host.clone());
         check.headers_mut().insert(origin::FORWARDED_HOST, host);
         let mut upstream = self.upstream(&service.tasks, &service.targets, false, None);
+        self.wait.start();
         let (response, lease) = upstream.send(check, |_, _| Ok(())).await?;
         if !response.status().is_success() {
             return self.client_response(response, lease, false).map(Some);
@@ -269,7 +273,7 @@ impl Exchange<'_> {
         options.request_headers.apply(&mut headers);
         // The client of a streaming call may be silent for a long time, as with a WebSocket.
         let idle_timeout = if is_grpc { self.active.timeouts.stream_idle } else { self.active.timeouts.client_idle };
-        let mut request = Request::new(RequestBody::new(body, allowed_bytes, idle_timeout));
+        let mut request = Request::new(RequestBody::new(body, allowed_bytes, idle_timeout, self.wait));
         *request.method_mut() = head.method.clone();
         *request.uri_mut() = if is_grpc {
             *request.version_mut() = Version::HTTP_2;

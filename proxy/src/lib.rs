@@ -53,6 +53,7 @@ mod server;
 mod state;
 mod targets;
 mod task_socket;
+mod task_wait;
 mod tasks;
 #[cfg(test)]
 mod tests;

@@ -24,6 +24,7 @@ use crate::response_body::{ResponseBody, status_response, text_response};
 use crate::route_table::{Match, host_name};
 use crate::routing::{ActiveRoute, Routing};
 use crate::state::SharedState;
+use crate::task_wait::TaskWait;
 use crate::{error_page, path};
 
 /// The time for which an HTTP/2 client may continue an upload that has already been answered.
@@ -36,6 +37,7 @@ const CLIENT_CLOSED_REQUEST: u16 = 499;
 struct LoggedRequest<'a> {
     state: &'a SharedState,
     started: Instant,
+    wait: TaskWait,
     record: Option<RequestRecord>,
 }
 
@@ -44,14 +46,20 @@ impl LoggedRequest<'_> {
         let Some(record) = &mut self.record else { return };
         let route = active.as_ref();
         record.service.clone_from(&active.service);
+        record.route = route.address();
         record.counts_for_release = active.pause().is_none() && !route.no_rollback;
         record.is_start_page = path.trim_end_matches('/') == route.path.trim_end_matches('/');
     }
 
-    fn set_response(&mut self, response: &Response<ResponseBody>) {
+    fn set_response(&mut self, response: &Response<ResponseBody>, route: Option<&ActiveRoute>) {
         let Some(record) = &mut self.record else { return };
         record.status = response.status().as_u16();
         record.is_from_task = response.body().is_from_task();
+        // A maintenance page is no error.
+        match route.filter(|route| route.pause().is_none() || record.is_from_task) {
+            Some(route) => route.counters.record(response.status(), self.started.elapsed()),
+            None => record.route.clear(),
+        }
     }
 }
 
@@ -59,7 +67,8 @@ impl Drop for LoggedRequest<'_> {
     fn drop(&mut self) {
         if let Some(record) = self.record.take() {
             let time = Timestamp::from_system(SystemTime::now());
-            self.state.feed.publish(RequestRecord { time, latency: self.started.elapsed(), ..record });
+            let latency = self.started.elapsed();
+            self.state.feed.publish(RequestRecord { time, latency, task_wait: self.wait.elapsed(), ..record });
         }
     }
 }
@@ -111,8 +120,10 @@ impl Client {
             is_from_task: false,
             is_start_page: false,
             has_query: uri.query().is_some(),
+            route: String::new(),
+            task_wait: None,
         });
-        let mut logged = LoggedRequest { state: &self.state, started, record };
+        let mut logged = LoggedRequest { state: &self.state, started, wait: TaskWait::default(), record };
         let outcome = match (&authority, &host, path::normalize(uri.path())) {
             _ if !self.has_plain_length(&head) => Err(StatusCode::BAD_REQUEST),
             // Load balancers send their own name, an address, or no host at all.
@@ -127,8 +138,16 @@ impl Client {
                     let target = Target { authority, host, path_and_query };
                     let peer = &self.peer;
                     let thread = self.thread;
-                    let exchange =
-                        Exchange { active, target: &target, peer, origin, id: &id, state: &self.state, thread };
+                    let exchange = Exchange {
+                        active,
+                        target: &target,
+                        peer,
+                        origin,
+                        id: &id,
+                        state: &self.state,
+                        thread,
+                        wait: &logged.wait,
+                    };
                     exchange.respond(&mut head, &mut body).await
                 }
                 Err(status) => Err(status),
@@ -143,12 +162,7 @@ impl Client {
             routing.error_pages.replace_text(&mut response);
         }
         let status = response.status();
-        let latency = started.elapsed();
-        // A maintenance page is no error.
-        if let Some(route) = route.filter(|route| route.pause().is_none() || response.body().is_from_task()) {
-            route.counters.record(status, latency);
-        }
-        logged.set_response(&response);
+        logged.set_response(&response, route);
         let leaves_body_unread = has_body && !response.body().is_from_task();
         let is_last = leaves_body_unread || self.state.is_draining();
         if is_last && head.version != Version::HTTP_2 && status != StatusCode::SWITCHING_PROTOCOLS {

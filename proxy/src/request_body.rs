@@ -11,6 +11,7 @@ use http::StatusCode;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::sync::watch;
 
+use crate::task_wait::TaskWait;
 use crate::timeout::LazyTimer;
 
 /// The size and the time up to which [`RequestBody::read_ahead`] waits for the end of a body.
@@ -31,6 +32,7 @@ struct Upload {
     idle_timeout: Duration,
     timer: LazyTimer,
     progress: watch::Sender<Progress>,
+    wait: TaskWait,
 }
 
 /// The state of an upload. It is sent again for each piece of data.
@@ -43,7 +45,7 @@ pub(crate) enum Progress {
 }
 
 impl RequestBody {
-    pub(crate) fn new(body: Incoming, allowed_bytes: u64, idle_timeout: Duration) -> Self {
+    pub(crate) fn new(body: Incoming, allowed_bytes: u64, idle_timeout: Duration, wait: &TaskWait) -> Self {
         Self((!body.is_end_stream()).then(|| {
             let progress = watch::Sender::new(Progress::Sending);
             Box::new(Upload {
@@ -53,6 +55,7 @@ impl RequestBody {
                 idle_timeout,
                 timer: LazyTimer::default(),
                 progress,
+                wait: wait.clone(),
             })
         }))
     }
@@ -98,6 +101,7 @@ impl Upload {
     /// proxy has removed.
     fn poll_client(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, StatusCode>> {
         let Some(body) = &mut self.body else { return Poll::Ready(Ok(None)) };
+        self.wait.stop();
         let Poll::Ready(frame) = Pin::new(body).poll_frame(cx) else {
             return self.timer.poll_elapsed(self.idle_timeout, cx).map(|()| Err(StatusCode::REQUEST_TIMEOUT));
         };
@@ -107,6 +111,7 @@ impl Upload {
             self.timer.stop();
         }
         self.allowed_bytes = self.allowed_bytes.checked_sub(len).ok_or(StatusCode::PAYLOAD_TOO_LARGE)?;
+        self.wait.start();
         Poll::Ready(Ok(data))
     }
 }

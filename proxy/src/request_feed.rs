@@ -49,6 +49,13 @@ pub struct RequestRecord {
     pub is_start_page: bool,
     #[added]
     pub has_query: bool,
+    /// The `HOST[/PATH]` of the route. Empty if none matched, or if the client got the maintenance page.
+    #[added]
+    pub route: String,
+    /// The time for which the request had been waiting for a task when it ended, or got the headers of its response.
+    /// `None` if the proxy was waiting for the client's upload.
+    #[added]
+    pub task_wait: Option<Duration>,
 }
 
 /// The next records of a proxy.

@@ -21,6 +21,7 @@ mod listening;
 mod memory;
 mod network_provider;
 mod networks;
+mod preflight;
 mod proxy;
 mod readiness;
 mod reporter;

@@ -28,11 +28,13 @@ use crate::shutdown::{self, ShutdownNotice};
 use crate::step::{TaskStep, next_step};
 use crate::stopping::StoppingContainers;
 use crate::volumes::ClusterVolumeMounter;
-use crate::{draining, listening, network_provider, readiness};
+use crate::{draining, listening, network_provider, preflight, readiness};
 
 /// Maximum length of a task's error message in bytes. The limit is needed because the message may
 /// include text of any length from an image or a container.
 const ERROR_LEN_MAX: usize = 4096;
+/// The interval at which the runner reads the results of the health check of a starting task.
+const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a task may take to listen on its ports before it counts as running anyway.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same for a task that replaces one that is known to listen.
@@ -290,9 +292,14 @@ impl TaskRunner {
             let image = self.get_images().await.map_err(|error| (FailureKind::Image, error))?;
             match self.task.spec.network_provider() {
                 // The owner may be replaced before this task starts, so create the container later.
-                Some(_) => Ok(()),
-                None => self.create_container(&image, None).await.map_err(|error| (FailureKind::Other, error)),
+                Some(_) => {}
+                None => self.create_container(&image, None).await.map_err(|error| (FailureKind::Other, error))?,
             }
+            // A task that starts at once finds such faults by itself.
+            if *self.desired.borrow() != TaskState::Ready {
+                return Ok(());
+            }
+            preflight::check(&self.engine, &self.task).await.map_err(|error| (FailureKind::Other, error))
         };
         let prepared = tokio::select! {
             prepared = preparing => Some(prepared),
@@ -388,7 +395,11 @@ impl TaskRunner {
             self.report(TaskState::Starting, "waiting until the container is healthy");
         }
         // A container with a health check counts as running once it is healthy.
-        match self.await_state(|state| !is_starting(state)).await {
+        let outcome = tokio::select! {
+            outcome = self.await_state(|state| !is_starting(state)) => outcome,
+            never = self.report_unusable_check() => never,
+        };
+        match outcome {
             ContainerWaitOutcome::State(ContainerState::Running(running))
                 if running.health != HealthStatus::Unhealthy =>
             {
@@ -408,6 +419,20 @@ impl TaskRunner {
             ContainerWaitOutcome::Removed => self.report_gone("starting", FailureKind::Start),
             ContainerWaitOutcome::NetworkLost => self.stop(NETWORK_LOST).await,
             ContainerWaitOutcome::Restarted | ContainerWaitOutcome::ShouldStop => {}
+        }
+    }
+
+    /// Tells the leader if the health check of the starting task cannot be executed. Never returns.
+    async fn report_unusable_check(&self) -> ContainerWaitOutcome {
+        loop {
+            tokio::time::sleep(PROBE_POLL_INTERVAL).await;
+            let probes = self.engine.containers().inspect(&self.name()).map(|inspection| inspection.probes);
+            if probes.is_ok_and(|probes| probes.last().is_some_and(|probe| probe.lacks_program)) {
+                let message = format!("its health check cannot be executed{:.500}", self.last_probe());
+                self.reporter
+                    .report(self.task.id, TaskStatus { message, has_unusable_check: true, ..self.task.status.clone() });
+                return std::future::pending().await;
+            }
         }
     }
 

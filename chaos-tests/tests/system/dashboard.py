@@ -71,6 +71,16 @@ def follow_an_update_and_roll_back():
     assert skep("exec", "web", "sh", "-c", "echo $VERSION") == "1"
 
 
+def accept_the_risk_of_a_rollback():
+    skep("service", "update", "-d", "--route-rm", "shop.test", "shop_web")
+    confirm("#rollback-2 button")
+    see("The route shop.test leads to shop_web again", "#risks")
+    screenshot("risks")
+    find("#accept").click()
+    see("succeeded", "#release-4")
+    see("reopened:shop.test", "#release-4")
+
+
 def read_the_log_of_a_crashed_task():
     crash = ["--name", "mailer", "--constraint", "node.hostname==n3", "--restart-max-attempts", "2", "--restart-delay", "1s"]
     skep("service", "create", "-d", *crash, "busybox", "sh", "-c", "echo starting; echo cannot reach smtp.example.com:587; exit 3")
@@ -239,6 +249,7 @@ with contextlib.ExitStack() as cleanup:
     browser, site = start_browser(cleanup), first_link.split("/login")[0]
     log_in(first_link)
     follow_an_update_and_roll_back()
+    accept_the_risk_of_a_rollback()
     read_the_log_of_a_crashed_task()
     search_scale_and_restart()
     type_in_a_terminal_on_another_node()

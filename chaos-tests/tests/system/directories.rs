@@ -53,7 +53,7 @@ fn directory_of_a_project_protects_its_node_and_moves_without_being_deleted() {
     assert_eq!(ok("exec staging_db ls /sub"), "");
     let token = host.ok(&["user", "add", "ci", "--role", "deployer", "-p", "shop"]);
     write_project(host, "shop", "'./data:/data'");
-    ok_in(host, &dir, Some(token.trim()), "up --yes");
+    ok_in(host, &dir, Some(token.trim()), "up --accept lost-mount:shop_dir.data");
 
     // A link that the deployer's container has left must not make the admin upload files of the host.
     ok("exec shop_db ln -s /etc/apt /data/public");

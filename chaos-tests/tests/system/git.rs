@@ -159,9 +159,14 @@ fn pushed_service_can_write_to_its_directories_and_cannot_drop_them() {
     clone.ok(&format!("skep git add {url} | grep ^ssh-ed25519 >../git/keys; skep git check; skep git logs -f"));
     clone.ok("skep exec web sh -ec 'echo second >>/uploads/list; touch /uploads/new /ignored/new'");
 
+    clone.ok("echo third >uploads/list");
+    push(mounts);
+    clone.fails("skep git check; skep git logs -f", "ignored-files:uploads");
+
     push("");
     clone.fails("skep git check; skep git logs -f", "no longer mount");
-    clone.prints("skep git retry --yes; skep git logs -f", "runs as release 2");
+    let retry = "skep git retry --accept lost-mount:shop_dir.uploads --accept lost-mount:shop_dir.ignored";
+    clone.prints(&format!("{retry}; skep git logs -f"), "runs as release 2");
 }
 
 #[test]

@@ -95,7 +95,7 @@ fn team_finds_out_what_has_happened_after_the_tasks_are_gone() {
     wait_until("the errors are a problem", 2 * LIMIT, || {
         visit(host);
         let why = skep(host, "why");
-        (why.contains("get status 5xx since release 4 of shop") && why.contains("'skep rollback -p shop'"), why)
+        (why.contains("fail since release 4 of shop") && why.contains("'skep rollback -p shop'"), why)
     });
     skep(
         host,
@@ -120,7 +120,7 @@ fn team_finds_out_what_has_happened_after_the_tasks_are_gone() {
     for event in [
         "release 1 of shop by ",
         "release 4 of shop by ",
-        "of the requests to shop.test got status 5xx",
+        "of the requests to shop.test failed",
         ": service update shop_db",
         "shop_db exited with code 3",
         "shop was removed",

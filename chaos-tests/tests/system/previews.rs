@@ -92,7 +92,7 @@ fn ci_deploys_a_preview_on_cleaned_data_and_staging_stays_apart() {
     shop.write(".env.staging", "DOMAIN=staging.test\nPORT=8081");
     shop.fails("skep up --env staging", "names the cluster unix:///other/cluster.sock");
     shop.fails("skep up -p shop-staging", "use --env staging");
-    shop.ok("sed -i \"s|unix:///other/cluster.sock|$SKEP_HOST|\" compose.yaml; unset SKEP_HOST; skep up --env staging --yes");
+    shop.ok("sed -i \"s|unix:///other/cluster.sock|$SKEP_HOST|\" compose.yaml; unset SKEP_HOST; skep up --env staging --accept shared-value:secrets.key.x-command");
     shop.prints("curl -s -H Host:staging.test 127.0.0.1/names", "404");
     shop.prints("skep plan --env staging --format json 2>/dev/null", r#""HasChanges": false"#);
     shop.fails("skep --env staging exec web cat /data/names", "No such file");
@@ -183,16 +183,22 @@ fn values_of_production_stay_in_production() {
     shop.ok("mkdir conf; echo LIVE >conf/password; ln conf/password link; echo a >conf/a; printf 'URL=LIVE\\nKEY=LIVE' >.env");
     shop.write("compose.override.yaml", "services: {web: {environment: {MODE: strict}}}");
     shop.ok("skep up; skep preview settings --domain preview.test");
-    shop.fails("mv compose.override.yaml ..; skep up", "those in compose.override.yaml");
+    shop.fails("mv compose.override.yaml ..; skep up", "lost-value:compose.override.yaml");
     shop.ok("mv ../compose.override.yaml .");
 
     // A colleague has a fresh clone.
-    shop.fails("mv .env ..; skep up", "empty or not set: KEY, URL, those in .env.");
+    shop.fails(
+        "mv .env ..; skep up",
+        "skep up --accept lost-value:.env --accept lost-value:KEY --accept lost-value:URL",
+    );
     shop.ok("mv ../.env .");
 
-    shop.fails("echo URL=staging >.env.staging; skep up --env staging", "for: KEY, file .env (");
-    shop.fails("COMPOSE_PROJECT_NAME=shop-staging skep up --env staging", "for: KEY");
-    shop.prints("skep up --env staging --yes; skep exec shop-staging_web env", "\nURL=staging");
+    shop.fails("echo URL=staging >.env.staging; skep up --env staging", "shared-value:KEY");
+    shop.fails("COMPOSE_PROJECT_NAME=shop-staging skep up --env staging", "shared-value:KEY");
+    shop.prints(
+        "eval $(skep up --env staging 2>&1 | sed -n 's/.*run: //p'); skep exec shop-staging_web env",
+        "\nURL=staging",
+    );
 
     let preview = "skep preview up feature/123-add-the-new-checkout-flow";
     shop.fails(&format!("ln -s password conf/password.preview; {preview}"), "is a link to a file with values");

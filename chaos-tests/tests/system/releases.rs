@@ -131,22 +131,24 @@ fn team_deploys_through_two_managers_survives_a_bad_release_and_rolls_back() {
     without_downtime(cluster.host(3), || {
         let failed = first.run("up", false);
         let cause = "release 3 of shop failed: service shop_api failed: its program exited with code";
-        let parts = ["no such table", cause, "shop runs release 2 again"];
+        let parts = ["no such table", cause, "Release 4 has returned api to the code of release 2"];
         assert!(!failed.contains("unfinished update"), "the rollback has ended that state: {failed}");
         assert!(parts.iter().all(|part| failed.contains(part)), "{failed}");
     });
-    assert_eq!(first.deployed(), "two\npassword-two two\n");
-    assert_eq!(first.ok("releases --format '{{.Number}} {{.Status}}'"), "3 failed\n2 current\n1 succeeded\n");
+    // The migration has run, so only the service that does not work has its earlier code.
+    assert_eq!(first.ok("exec api cat /www/version /run/secrets/key"), "two\npassword-bad");
+    let releases = first.ok("releases --format '{{.Number}} {{.Status}}'");
+    assert_eq!(releases, "4 current\n3 failed\n2 succeeded\n1 succeeded\n");
     assert!(first.ok("releases --diff 1 2").contains("image: shop-api"));
 
     // The cluster completes a rollback without its client and its leader.
     cluster.hosts().for_each(|host| drop(host.ok(&["system", "prune", "--all", "--force"])));
-    assert!(second.ok("rollback --detach").contains("do not run again"));
+    assert!(second.ok("rollback --detach 1").contains("do not run again"));
     let leader = cluster.host(cluster.leader(1));
     leader.kill_daemon();
     leader.start_daemon();
     first.set_version("one");
-    assert!(first.ok("up").contains("No changes since release 4"));
+    assert!(first.ok("up").contains("No changes since release 5"));
     assert_eq!(first.deployed(), "one\npassword-one one\n");
     assert_eq!(first.ok("service run migrate cat /data/log"), "one\ntwo\nbad\n");
 

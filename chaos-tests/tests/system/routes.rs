@@ -200,12 +200,12 @@ fn check_options(shop: &Shop) {
     shop.check(worker, &["-u", "ann:honey", "https://shop.test/admin"], "HTTP/2 401");
     // The old password only returns on request.
     manager.ok(&["service", "update", "-d", "--label-add", "hotfix=1", "shop_admin"]);
-    let rollback = manager.run(&["rollback", "-p", "shop"]);
-    assert!(rollback.stdout.contains("hotfix"), "the changes must start from the running services: {rollback:?}");
-    let report = rollback.stderr;
+    let refusal = manager.fails(&["rollback", "-p", "shop", "--yes"]);
+    assert!(refusal.contains("--accept weaker-protection:shop.test/admin"), "{refusal}");
+    manager.ok(&["rollback", "-p", "shop", "--code-only"]);
     shop.check(worker, &["-u", "ann:honey", "https://shop.test/admin"], "HTTP/2 401");
-    assert!(report.contains("shop.test/admin keeps its newer login"), "{report}");
-    manager.ok(&["rollback", "-p", "shop", "--restore-access", "1"]);
+    let changes = manager.ok(&["rollback", "-p", "shop", "--accept", "weaker-protection:shop.test/admin", "1"]);
+    assert!(changes.contains("hotfix"), "the changes must start from the running services: {changes}");
     shop.check(worker, &["-u", "ann:honey", "https://shop.test/admin"], "HTTP/2 200");
     shop.up("one", "1");
     assert_eq!(manager.ok(&["service", "ps", "-q", "shop_admin"]), admin);
@@ -239,6 +239,7 @@ fn check_mistakes(manager: &Host) {
         let routes = manager.ok(&["route", "ls"]);
         (routes.contains("port 9, but the tasks were only seen listening on 8000"), routes)
     });
+    let file = manager.dir().join("users");
     fs::write(&file, "bob:wax\n").unwrap();
     let rotated = manager.ok(&["secret", "rotate", "shop_users", file.to_str().unwrap()]);
     assert!(rotated.contains("Updating shop_admin"), "{rotated}");

@@ -138,7 +138,7 @@ async fn adopt(
     let rollout = RolloutOptions {
         origin: release::origin(Some(&files.project.dir)),
         timeout: release::timeout(args.timeout.as_deref())?,
-        no_rollback: false,
+        ..RolloutOptions::default()
     };
     let options = Options {
         style: Style::Up,
@@ -149,6 +149,8 @@ async fn adopt(
         adopts: true,
         is_preview: false,
         answers: Default::default(),
+        consent: Default::default(),
+        force_recreate: false,
         project_id: String::new(),
         rollout,
         query: String::new(),

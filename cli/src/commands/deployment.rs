@@ -24,13 +24,14 @@ use skep_compose::small_files::BindMountContext;
 use skep_compose::value_files::ValueFiles;
 use skep_image_spec::name::with_default_tag;
 use skep_model::container::{ConfigReference, MountKind, SecretReference};
-use skep_model::project::Project;
+use skep_model::risk::Risk;
 use skep_model::{ConfigId, SecretBytes, SecretId, ServiceSpec};
 
 pub(super) use self::images::ResolveImagePolicy;
 use self::new_volumes::AnswerArgs;
 use super::build::FilesRead;
 use super::releases::print_changes;
+use super::risks::{self, ConsentArgs};
 use super::service::{resolve_digest, with_digest};
 use crate::client::{Client, needs_confirmation};
 use crate::confirmation::confirm;
@@ -38,7 +39,7 @@ use crate::converge::release::application_path;
 pub(super) use crate::converge::release::services;
 use crate::credentials::DockerCliConfig;
 use crate::local_files::{LocalFiles, repository_of};
-use crate::output::{escape_controls, print_line, print_note, print_warning};
+use crate::output::{all_warnings, escape_controls, mute_warnings, print_line, print_note, print_warning};
 
 /// The command whose conventions a deployment follows.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -61,6 +62,8 @@ pub(super) struct Options {
     pub(super) adopts: bool,
     pub(super) is_preview: bool,
     pub(super) answers: AnswerArgs,
+    pub(super) consent: ConsentArgs,
+    pub(super) force_recreate: bool,
     /// See [`skep_model::project::Project::id`].
     pub(super) project_id: String,
     pub(super) rollout: RolloutOptions,
@@ -104,17 +107,23 @@ pub(super) async fn plan(client: &Client, project: ComposeProject, options: &Opt
 }
 
 async fn send(client: &Client, project: ComposeProject, options: &Options, action: Action) -> anyhow::Result<Changes> {
-    let path = application_path(&project.name);
     let client = &client.for_application(&project.name);
     let value_files = project.value_files.clone();
-    let Prepared { request, warnings, file_warnings, remarks } =
+    let name = project.name.clone();
+    let ports =
+        project.services.iter().flat_map(|service| service.spec.ports().map(|port| port.exposure(&service.key)));
+    let exposures = Vec::from_iter(ports.flatten());
+    let Prepared { mut request, warnings, file_warnings, remarks } =
         prepare(client, project, options, action, BTreeMap::new()).await?;
     warnings.iter().for_each(print_warning);
-    let changes = submit(client, &path, request, &value_files, options, action).await?;
+    let of_files = file_warnings.iter().map(|(_, warning)| warning.clone());
+    request.warnings = all_warnings().into_iter().chain(exposures).chain(of_files).collect();
+    let changes = submit(client, &name, request, &value_files, options, action).await?;
     for (_, warning) in file_warnings.iter().filter(|(service, _)| !changes.kept_files.contains(service)) {
         print_warning(warning);
     }
-    changes.warnings.iter().chain(&changes.risks).for_each(print_warning);
+    changes.warnings.iter().for_each(print_warning);
+    risks::print(&changes.risks);
     // Remarks ask for nothing, so they are not repeated for each new image.
     for service in changes.services.iter().filter(|service| has_new_settings(service)) {
         remarks.get(&service.name).into_iter().flatten().for_each(|remark| print_note(format!("note: {remark}")));
@@ -156,6 +165,9 @@ pub(super) async fn prepare(
         services(client, &project.name),
         client.find::<Application>(&path)
     )?;
+    if action == Action::Deploy {
+        mute_warnings(application.iter().flat_map(|found| found.warnings.clone()).collect());
+    }
 
     // Decide how the services get the files that they mount.
     let has_host_files = is_up && client.socket().is_some();
@@ -168,8 +180,12 @@ pub(super) async fn prepare(
         previous_writable_binds: running.iter().flat_map(writable_binds).collect(),
     };
     let creates = context.is_on_node && action == Action::Deploy;
-    let with_directories =
+    let mut described =
         new_volumes::take_directories(&mut project, application.as_ref().filter(|_| is_up), &running, creates)?;
+    described.id.clone_from(&options.project_id);
+    if is_up && !options.is_preview {
+        described.repository = new_volumes::repository_marks(&project.dir);
+    }
     if is_up && (!context.is_on_node || has_deployers) {
         send_files_of_repository(&mut project, &running);
     }
@@ -210,11 +226,11 @@ pub(super) async fn prepare(
         external_volumes: project.external_volumes.iter().filter(|_| is_up).cloned().collect(),
         has_host_files,
         answers: Default::default(),
-        project: Project { id: options.project_id.clone(), ..with_directories },
+        project: described,
         answers_questions: is_up,
         follows_compose: is_up,
         per_replica: project.per_replica.clone(),
-        accepts_risks: options.answers.yes,
+        force_recreate: options.force_recreate,
         ignores_docker_volumes: options.answers.new_volumes,
         keep_registry_auth: !is_up,
         trust: options.trust,
@@ -223,53 +239,62 @@ pub(super) async fn prepare(
         values,
         based_on: application.and_then(|found| found.releases.last().map(|newest| newest.number)).unwrap_or(0),
         force: options.force,
-        options: options.rollout.clone(),
+        warnings: Default::default(),
+        options: RolloutOptions { accept: options.consent.accepted(), ..options.rollout.clone() },
     };
     for service in &project.services {
         let tag = with_default_tag(&service.image);
-        let mut spec = with_payloads(service);
-        if kept.contains_key(&tag) {
-            // The leader must know that the image is not the user's own choice.
-            Arc::make_mut(&mut spec.task_template).container.image.clone_from(&tag);
+        let mut wanted = service_request(service, options, kept.contains_key(&tag))?;
+        if action == Action::Plan && wanted.refresh_image {
+            builds::predict_platforms(&project, &tag, &info.architecture, &mut wanted.spec)?;
         }
-        if action == Action::Plan && !kept.contains_key(&tag) {
-            builds::predict_platforms(&project, &tag, &info.architecture, &mut spec)?;
-        }
-        // Nodes fetch an image that was built here from each other.
-        let needs_auth =
-            options.with_registry_auth && (service.build.is_none() || service.pull_policy == PullPolicy::Always);
-        let auth = if needs_auth { DockerCliConfig::header_for_image(&service.image)? } else { None };
-        request.services.push(ServiceRequest {
-            spec,
-            build_digest: query.build_digests.get(&tag).cloned(),
-            refresh_image: !kept.contains_key(&tag),
-            automatic_order: Some(is_up && !service.has_update_order),
-            needs_host_files: service.needs_host_files,
-            registry_auth: SecretBytes::new(auth.unwrap_or_default().into_bytes()),
-        });
+        request.services.push(ServiceRequest { build_digest: query.build_digests.get(&tag).cloned(), ..wanted });
     }
 
     options.answers.add_first_answers(&project.name, &mut request);
     Ok(Prepared { request, warnings: project.warnings, file_warnings: files.warnings, remarks })
 }
 
+/// Returns the request for a service, without its build digest. With `keeps_image`, a release already has its image.
+fn service_request(service: &ComposeService, options: &Options, keeps_image: bool) -> anyhow::Result<ServiceRequest> {
+    let mut spec = with_payloads(service);
+    if keeps_image {
+        // The leader must know that the image is not the user's own choice.
+        Arc::make_mut(&mut spec.task_template).container.image = with_default_tag(&service.image);
+    }
+    // Nodes fetch an image that was built here from each other.
+    let needs_auth =
+        options.with_registry_auth && (service.build.is_none() || service.pull_policy == PullPolicy::Always);
+    let auth = if needs_auth { DockerCliConfig::header_for_image(&service.image)? } else { None };
+    Ok(ServiceRequest {
+        spec,
+        build_digest: None,
+        refresh_image: !keeps_image,
+        automatic_order: Some(options.style == Style::Up && !service.has_update_order),
+        needs_host_files: service.needs_host_files,
+        registry_auth: SecretBytes::new(auth.unwrap_or_default().into_bytes()),
+    })
+}
+
 /// Sends a request. Repeats it with the answers and uploads that the leader asks for. A plan may leave them open.
 async fn submit(
     client: &Client,
-    path: &str,
+    name: &str,
     mut request: DeployRequest,
     value_files: &ValueFiles,
     options: &Options,
     action: Action,
 ) -> anyhow::Result<Changes> {
+    let path = application_path(name);
     let operation = if action == Action::Plan { "plan" } else { "deploy" };
     loop {
         let changes: Changes = client.post_json(&format!("{path}/{operation}?{}", options.query), &request).await?;
         if !changes.questions.is_empty() && (action == Action::Deploy || options.answers.has_answer()) {
             options.answers.answer(&mut request, &changes.questions).await?;
-        } else if !changes.risks.is_empty() && action == Action::Deploy {
-            new_volumes::confirm_risks(&changes.risks).await?;
-            request.accepts_risks = true;
+        } else if changes.risks.iter().any(Risk::prevents_release) && action == Action::Deploy {
+            let is_push = new_volumes::is_checkout(std::path::Path::new("."));
+            let command = if is_push { format!("skep git retry -p {name}") } else { risks::own_command() };
+            options.consent.obtain(&changes.risks, &mut request.options.accept, &command).await?;
         } else if !changes.missing_seeds.is_empty() && action == Action::Deploy {
             new_volumes::upload_seeds(client, &mut request, &changes, value_files).await?;
         } else {

@@ -47,9 +47,9 @@ pub(crate) enum GitCommand {
     Retry {
         #[command(flatten)]
         branch: BranchArgs,
-        /// Accept that this commit loses a mount, a value or the protection of a route, as 'skep up --yes' does
-        #[arg(short, long, conflicts_with = "branch")]
-        yes: bool,
+        /// Accept a risk that the log of this commit has named, such as lost-value:SMTP_HOST (repeatable)
+        #[arg(long, value_name = "RISK", conflicts_with = "branch")]
+        accept: Vec<skep_model::risk::RiskId>,
     },
     /// Stop deploying the main branch. Previews are still deployed
     Pause(ApplicationArg),
@@ -120,9 +120,11 @@ pub(crate) async fn run(client: &Client, command: GitCommand) -> anyhow::Result<
             client.post(&path(&name, "/check")).await?;
             print_table(&[require_readable(await_check(client, &name).await?)?], OutputArg::default())
         }
-        GitCommand::Retry { branch: BranchArgs { application, branch }, yes } => {
+        GitCommand::Retry { branch: BranchArgs { application, branch }, accept } => {
             let name = choose(client, &application).await?;
-            client.update(&path(&name, "/retry"), &RetryRequest { branch, accepts_risks: yes }).await?;
+            client
+                .update(&path(&name, "/retry"), &RetryRequest { branch, accept: accept.into_iter().collect() })
+                .await?;
             print_prose("The cluster deploys the commit again. 'skep git logs -f' shows the progress.")
         }
         GitCommand::Pause(application) => {

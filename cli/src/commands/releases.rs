@@ -4,13 +4,15 @@ use serde::Serialize;
 use skep_api_types::application::{
     Application, Changes, FieldChange, Release, RollbackRequest, ServiceAction, ServiceChange,
 };
-use skep_model::application::{ReleaseReason, ReleaseState};
+use skep_model::application::ReleaseState;
+use skep_model::risk::Risk;
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::risks::{self, ConsentArgs};
 use super::selection::ApplicationArg;
 use crate::client::Client;
 use crate::converge::release::{self, RolloutArgs, WaitOutcome, application_path, short_name};
-use crate::output::{OutputArg, Tone, print_line, print_prose, print_warning};
+use crate::output::{OutputArg, Tone, escape_controls, print_line, print_note, print_prose, print_warning};
 
 /// The option of commands that print changes.
 #[derive(Default, clap::Args)]
@@ -50,6 +52,8 @@ struct ReleaseRow {
     user: String,
     commit: String,
     description: String,
+    /// The names of the risks that its author has accepted.
+    risks: Vec<String>,
 }
 
 pub(crate) async fn list(client: &Client, args: ReleasesArgs) -> anyhow::Result<()> {
@@ -83,12 +87,8 @@ pub(crate) async fn list(client: &Client, args: ReleasesArgs) -> anyhow::Result<
         created: args.format.time(release.created_at),
         user: release.origin.user.clone(),
         commit: release.origin.commit.clone(),
-        description: match (&release.state, &release.reason) {
-            (ReleaseState::Failed(failure), _) => failure.cause.clone(),
-            (_, ReleaseReason::Deployment) => crate::output::escape_controls(&release.origin.subject),
-            (_, ReleaseReason::Rollback(number)) => format!("rollback to release {number}"),
-            (_, ReleaseReason::SecretRotation(secret)) => format!("rotation of secret {secret}"),
-        },
+        description: escape_controls(&describe(release)),
+        risks: risk_names(release),
     };
     let columns = [
         ("Number", "RELEASE"),
@@ -101,23 +101,35 @@ pub(crate) async fn list(client: &Client, args: ReleasesArgs) -> anyhow::Result<
     args.format.list().print(&columns, &application.releases.iter().rev().map(row).collect::<Vec<_>>())
 }
 
+fn risk_names(release: &Release) -> Vec<String> {
+    release.risks.iter().map(|risk| risk.id().to_string()).collect()
+}
+
+/// Returns the cause of a release's failure, or else its purpose, and then its risks.
+fn describe(release: &Release) -> String {
+    let text = match &release.state {
+        ReleaseState::Failed(failure) => failure.cause.clone(),
+        ReleaseState::Deploying | ReleaseState::Succeeded | ReleaseState::Replaced => {
+            release.reason.describe().unwrap_or_else(|| release.origin.subject.clone())
+        }
+    };
+    if release.risks.is_empty() {
+        return text;
+    }
+    format!("{text} (risks: {})", risk_names(release).join(", ")).trim_start().to_owned()
+}
+
 #[derive(clap::Args)]
 pub(crate) struct RollbackArgs {
     /// Number of the release [default: the last successful one before the current one]
     #[arg(value_name = "NUMBER")]
     release: Option<u64>,
-    /// Go on even if a service would no longer mount its data, or the application would go offline
-    #[arg(short, long)]
-    yes: bool,
-    /// Restore the routes and ports that were removed since that release, and the services that were scaled to 0
-    #[arg(long, group = "access")]
-    reopen: bool,
-    /// Keep those routes, ports and services closed
-    #[arg(long, group = "access")]
-    keep_closed: bool,
-    /// Restore routes and ports exactly as they were, with their older logins and wider address lists
-    #[arg(long, group = "access", requires = "release")]
-    restore_access: bool,
+    /// Return only images, commands, health checks, variables, configs and target ports. Mounts, secrets, routes and
+    /// replicas stay as they are
+    #[arg(long)]
+    code_only: bool,
+    #[command(flatten)]
+    consent: ConsentArgs,
     #[command(flatten)]
     pub(crate) application: ApplicationArg,
     #[command(flatten)]
@@ -129,23 +141,39 @@ pub(crate) struct RollbackArgs {
 pub(crate) async fn roll_back(client: &Client, args: RollbackArgs) -> anyhow::Result<()> {
     let mut interrupts = signal(SignalKind::interrupt())?;
     let name = args.application.name()?;
-    let request = RollbackRequest {
-        to: args.release,
-        options: args.rollout.options(None)?,
-        accepts_risks: args.yes,
-        restores_access: args.restore_access,
-        reopens: (args.reopen || args.keep_closed).then_some(args.reopen),
-    };
+    let mut request =
+        RollbackRequest { to: args.release, options: args.rollout.options(None)?, code_only: args.code_only };
+    request.options.accept = args.consent.accepted();
     let path = format!("{}/rollback?{}", application_path(&name), args.values.query());
-    let changes: Changes = client.post_json(&path, &request).await?;
-    let application: Application = client.get(&application_path(&name)).await?;
-    let number = changes.release;
-    if let Some(ReleaseReason::Rollback(to)) = application.release(number).map(|release| &release.reason) {
-        print_prose(&format!("Rolling {name} back to release {to}, as release {number}."))?;
-        if application.release(*to).is_some_and(|target| matches!(target.state, ReleaseState::Failed(_))) {
-            print_warning(format!("release {to} failed when it was deployed"));
+    let (changes, to) = loop {
+        let changes: Changes = client.post_json(&path, &request).await?;
+        let to = changes.rollback_target.unwrap_or_default();
+        if !changes.risks.iter().any(Risk::prevents_release) {
+            break (changes, to);
         }
+        // The consent is for this release, even if another deployment comes first.
+        request.to = Some(to);
+        if !args.code_only {
+            print_note(format!(
+                "'skep rollback -p {name} --code-only {to}' keeps mounts, secrets, routes and replicas."
+            ));
+        }
+        let command = risks::own_command() + &args.release.map_or_else(|| format!(" {to}"), |_| String::new());
+        let obtained = args.consent.obtain(&changes.risks, &mut request.options.accept, &command);
+        tokio::select! {
+            obtained = obtained => obtained?,
+            _ = interrupts.recv() => anyhow::bail!("cancelled: nothing was changed"),
+        }
+    };
+
+    let number = changes.release;
+    let part = if args.code_only { "the code of " } else { "" };
+    print_prose(&format!("Rolling {name} back to {part}release {to}, as release {number}."))?;
+    let application: Application = client.get(&application_path(&name)).await?;
+    if application.release(to).is_some_and(|target| matches!(target.state, ReleaseState::Failed(_))) {
+        print_warning(format!("release {to} failed when it was deployed"));
     }
+    risks::print(&changes.risks);
     print_prose("Volumes keep their current data, and jobs such as migrations do not run again.")?;
     changes.notes.iter().try_for_each(|note| print_prose(note))?;
     print_changes(&name, &changes)?;
@@ -194,14 +222,15 @@ pub(crate) fn print_changes(application: &str, changes: &Changes) -> anyhow::Res
 }
 
 /// Describes the tasks that stop and start, for example "replaces 2 tasks on n1, n2".
-pub(super) fn describe_tasks(ServiceChange { stopped_tasks, new_tasks, .. }: &ServiceChange) -> String {
+pub(super) fn describe_tasks(ServiceChange { stopped_tasks, new_tasks, pauses, .. }: &ServiceChange) -> String {
     let tasks = |count: u64| if count == 1 { "1 task".to_owned() } else { format!("{count} tasks") };
     let nodes = new_tasks.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
-    match (*stopped_tasks, new_tasks.values().sum()) {
+    let text = match (*stopped_tasks, new_tasks.values().sum()) {
         (0, 0) => String::new(),
         (stopped, 0) => format!("stops {}", tasks(stopped)),
         (0, new) => format!("starts {} on {nodes}", tasks(new)),
         (stopped, new) if stopped == new => format!("restarts {} on {nodes}", tasks(new)),
         (stopped, new) => format!("stops {}, starts {new} on {nodes}", tasks(stopped)),
-    }
+    };
+    if *pauses { format!("{text}, and pauses meanwhile") } else { text }
 }

@@ -8,6 +8,7 @@ use skep_api_types::application::{FieldChange, Report, ReportStatus, ServiceActi
 use skep_model::Timestamp;
 
 use super::releases::describe_tasks;
+use super::risks::Refusal;
 use crate::client::is_unavailable;
 use crate::converge::release::short_name;
 use crate::output::{all_warnings, format_error};
@@ -41,6 +42,9 @@ impl ReportArg {
         if let Err(error) = &result {
             report.status = ReportStatus::Failed;
             report.is_transient = is_unavailable(error);
+            if let Some(refusal) = error.downcast_ref::<Refusal>() {
+                report.risks.clone_from(&refusal.risks);
+            }
             report.error = Some(console::strip_ansi_codes(&format_error(error)).into_owned());
         }
         let text = match format {
@@ -91,6 +95,10 @@ fn markdown(report: &Report) -> String {
     let rows: Vec<String> = report.services.iter().filter_map(|service| row(&report.application, service)).collect();
     if !rows.is_empty() {
         blocks.push(format!("| Service | Change | Details |\n| --- | --- | --- |\n{}", rows.join("\n")));
+    }
+    if !report.risks.is_empty() {
+        let lines = Vec::from_iter(report.risks.iter().map(|risk| format!("{}: {}", risk.id(), risk.description)));
+        blocks.push(format!("Risks:\n\n{}", code_block(&lines.join("\n"))));
     }
     if !report.warnings.is_empty() {
         blocks.push(format!("Warnings:\n\n{}", code_block(&report.warnings.join("\n"))));

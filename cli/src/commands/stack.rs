@@ -143,6 +143,8 @@ async fn deploy_stack(client: &Client, args: DeployArgs) -> anyhow::Result<()> {
         adopts: false,
         is_preview: false,
         answers: Default::default(),
+        consent: Default::default(),
+        force_recreate: false,
         project_id: String::new(),
         rollout: args.rollout.options(Some(&sources.dir))?,
         query: String::new(),

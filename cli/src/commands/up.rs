@@ -22,6 +22,7 @@ use super::deployment::{self, Options, Style, removal};
 use super::init::ensure_cluster;
 use super::releases::{ValuesArg, print_changes};
 use super::report::ReportArg;
+use super::risks::ConsentArgs;
 use super::selection::ProjectSelectionArgs;
 use super::volume::copies::managed_volumes;
 use super::volume::removal::remove_copies;
@@ -43,6 +44,12 @@ pub(crate) struct DeployArgs {
     /// Services to deploy, with those that they depend on [default: all]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
+    /// Leave the services that they depend on as they are
+    #[arg(long)]
+    no_deps: bool,
+    /// Replace the tasks even if nothing has changed
+    #[arg(long)]
+    force_recreate: bool,
     /// Number of tasks of a service (repeatable)
     #[arg(long, value_name = "SERVICE=NUMBER")]
     scale: Vec<String>,
@@ -68,6 +75,8 @@ pub(crate) struct DeployArgs {
     #[command(flatten)]
     answers: AnswerArgs,
     #[command(flatten)]
+    consent: ConsentArgs,
+    #[command(flatten)]
     values: ValuesArg,
     #[command(flatten)]
     pub(super) report: ReportArg,
@@ -75,7 +84,7 @@ pub(crate) struct DeployArgs {
 
 impl DeployArgs {
     fn options(&self, project_id: String, force: bool, rollout: RolloutOptions) -> Options {
-        let Self { with_registry_auth, remove_orphans, trust, answers, .. } = *self;
+        let Self { with_registry_auth, remove_orphans, trust, answers, force_recreate, .. } = *self;
         Options {
             style: Style::Up,
             with_registry_auth,
@@ -85,6 +94,8 @@ impl DeployArgs {
             adopts: false,
             is_preview: false,
             answers,
+            consent: self.consent.clone(),
+            force_recreate,
             project_id,
             rollout,
             query: self.values.query(),
@@ -102,6 +113,9 @@ pub(crate) struct UpArgs {
     /// Build and deploy again whenever files of the project change
     #[arg(short, long, conflicts_with_all = ["detach", "format"])]
     watch: bool,
+    /// Wait until the services work, also with --detach, as in Compose
+    #[arg(long)]
+    wait: bool,
     #[command(flatten)]
     rollout: RolloutArgs,
 }
@@ -162,7 +176,8 @@ impl WatchedProject {
     }
 }
 
-pub(crate) async fn up(client: &Client, args: UpArgs) -> anyhow::Result<()> {
+pub(crate) async fn up(client: &Client, mut args: UpArgs) -> anyhow::Result<()> {
+    args.rollout.detach &= !args.wait;
     args.deploy.report.collect(async |report| deploy_and_watch(client, &args, report).await).await
 }
 
@@ -240,6 +255,7 @@ async fn submit(
     report.release = changes.release;
     report.has_changes = changes.is_new;
     report.services = changes.services;
+    report.risks = changes.risks;
     report.status = ReportStatus::Started;
     Ok(())
 }
@@ -293,6 +309,7 @@ async fn print_plan(client: &Client, args: &DeployArgs, report: &mut Report) -> 
     let changes = deployment::plan(client, project, &args.options(id, false, RolloutOptions::default())).await?;
     report.has_changes = print_changes(&name, &changes)?;
     report.services.clone_from(&changes.services);
+    report.risks.clone_from(&changes.risks);
     if !report.has_changes {
         print_prose(&format!("No changes: {name} runs what is in this directory."))?;
     }
@@ -305,7 +322,7 @@ async fn print_plan(client: &Client, args: &DeployArgs, report: &mut Report) -> 
 /// Applies the options that select and change services.
 fn apply_options(project: &mut ComposeProject, args: &DeployArgs) -> anyhow::Result<()> {
     anyhow::ensure!(!project.services.is_empty(), "no service is enabled: select some with --profile");
-    project.select(&args.services)?;
+    if args.no_deps { project.select_only(&args.services) } else { project.select(&args.services) }?;
     project.scale(&args.scale)?;
     apply_pull_policy(project, args);
     let mut builds = project.services.iter().filter_map(|service| service.build.as_ref());

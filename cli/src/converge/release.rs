@@ -7,7 +7,7 @@ use anyhow::{Context as _, bail};
 use skep_api_types::application::{Application, RolloutOptions, ServiceState};
 use skep_api_types::service::Service;
 use skep_compose::values::duration;
-use skep_model::application::{Origin, ReleaseFailure, ReleaseState};
+use skep_model::application::{AutomaticRollback, Origin, ReleaseFailure, ReleaseState};
 use skep_model::owner::NAMESPACE_LABEL;
 use skep_model::units::Nanos;
 use tokio::signal::unix::Signal;
@@ -55,13 +55,23 @@ fn result(application: &Application, number: u64) -> anyhow::Result<Option<WaitO
     match application.release(number).map(|release| &release.state) {
         Some(ReleaseState::Deploying) => Ok(None),
         Some(ReleaseState::Succeeded) => Ok(Some(WaitOutcome::Succeeded)),
-        Some(ReleaseState::Failed(_)) if application.is_rolling_out && application.current < number => Ok(None),
+        Some(ReleaseState::Failed(failure)) if is_returning(application, number, failure) => Ok(None),
         Some(ReleaseState::Failed(failure)) => bail!(describe_failure(application, number, failure)),
         None if application.current == 0 => bail!("application {name} was removed"),
         Some(ReleaseState::Replaced) | None => {
             bail!("release {number} of {name} was replaced by a later one: see 'skep releases -p {name}'")
         }
     }
+}
+
+/// Returns whether the automatic rollback of release `number` is still on its way.
+fn is_returning(application: &Application, number: u64, failure: &ReleaseFailure) -> bool {
+    application.is_rolling_out
+        && match failure.rollback {
+            AutomaticRollback::None => false,
+            AutomaticRollback::Whole => application.current < number,
+            AutomaticRollback::Code(_) => application.current == number + 1,
+        }
 }
 
 /// The things that were printed about a release, so that none is repeated.
@@ -88,9 +98,9 @@ impl ReleaseView {
                 // Ticks for the other services would look like a success.
                 display.remove_stale_rows();
                 self.explain(client, display, &application.name, failure).await;
-                if application.current < number {
-                    display
-                        .print(&format!("Release {number} has failed. Returning to release {}.", application.current));
+                if let Some(to) = failure.fallback.filter(|_| failure.rollback != AutomaticRollback::None) {
+                    let part = if failure.rollback == AutomaticRollback::Whole { "" } else { "the code of " };
+                    display.print(&format!("Release {number} has failed. Returning to {part}release {to}."));
                 }
             }
             return;
@@ -146,16 +156,29 @@ impl ReleaseView {
 }
 
 fn describe_failure(application: &Application, number: u64, failure: &ReleaseFailure) -> String {
-    let Application { name, current, releases, .. } = application;
-    let has_good_release = releases.iter().any(|release| release.state == ReleaseState::Succeeded);
-    let state = if let Some(error) = &failure.rollback_error {
-        format!("It could not be rolled back: {error}")
-    } else if *current < number {
-        format!("{name} runs release {current} again. Volumes keep their current data.")
-    } else if has_good_release {
-        format!("The release was not rolled back. 'skep rollback -p {name}' returns to the last good release.")
-    } else {
-        "There is no earlier release to return to. Fix the cause, and run 'skep up' again.".to_owned()
+    let name = &application.name;
+    let to = failure.fallback.unwrap_or_default();
+    let has_good_release = application.releases.iter().any(|release| release.state == ReleaseState::Succeeded);
+    let state = match (&failure.rollback, &failure.rollback_error) {
+        (AutomaticRollback::None, None) if !has_good_release => {
+            "There is no earlier release to return to. Fix the cause, and run 'skep up' again.".to_owned()
+        }
+        (AutomaticRollback::None, None) => "The release was not rolled back.".to_owned(),
+        (AutomaticRollback::None, Some(reason)) => format!("It was not rolled back: {}.", reason.trim_end_matches('.')),
+        (_, Some(error)) => format!("It could not be rolled back: {error}"),
+        (AutomaticRollback::Whole, None) => format!("{name} runs release {to} again. Volumes keep their current data."),
+        (AutomaticRollback::Code(services), None) => {
+            let services = Vec::from_iter(services.iter().map(|service| short_name(name, service))).join(", ");
+            match application.release(number + 1).map(|release| &release.state) {
+                Some(ReleaseState::Failed(second)) => {
+                    format!("The code of release {to} has failed in {services}, too: {}", second.cause)
+                }
+                Some(_) | None => format!(
+                    "Release {} has returned {services} to the code of release {to}. Everything else stays as it is.",
+                    number + 1
+                ),
+            }
+        }
     };
     let mut lines = vec![format!("release {number} of {name} failed: {}", escape_controls(&failure.cause))];
     if let Some(problem) = &failure.problem {
@@ -164,8 +187,11 @@ fn describe_failure(application: &Application, number: u64, failure: &ReleaseFai
         }
         lines.extend(crate::output::problems::details(problem));
     }
-    lines.push(state);
-    lines.extend(failure.access_notes.iter().map(|sentence| escape_controls(sentence)));
+    lines.push(escape_controls(&state));
+    lines.extend(failure.notes.iter().map(|sentence| escape_controls(sentence)));
+    if has_good_release && (failure.rollback != AutomaticRollback::Whole || failure.rollback_error.is_some()) {
+        lines.push(failure.advice(name));
+    }
     lines.join("\n")
 }
 
@@ -178,7 +204,7 @@ pub(crate) struct RolloutArgs {
     /// Suppress progress output
     #[arg(short, long)]
     pub(crate) quiet: bool,
-    /// Fail the release if no task becomes ready for this long [default: 5m]
+    /// Fail the release if it takes longer [default: 5m without progress]
     #[arg(long, value_name = "TIME")]
     timeout: Option<String>,
     /// Keep the state of a failed release, for debugging
@@ -193,6 +219,7 @@ impl RolloutArgs {
             origin: origin(dir),
             timeout: timeout(self.timeout.as_deref())?,
             no_rollback: self.no_rollback,
+            accept: BTreeSet::new(),
         })
     }
 }

@@ -5,6 +5,7 @@
 //!
 //! - `deployers` keeps deployers to their own, confined applications.
 //! - `grants` gives an application what an admin deploys, and makes it trusted if it needs that.
+//! - `protection` keeps deployers from weakening the protection of routes and ports that an admin has set.
 //! - `users` manages users and join tokens.
 //!
 //! `ownership`, `confinement`, `owned_images`, `preview_limits` and `registry_logins` say what an application has.
@@ -15,6 +16,7 @@ mod grants;
 pub mod owned_images;
 pub mod ownership;
 pub mod preview_limits;
+pub(crate) mod protection;
 pub mod registry_logins;
 mod users;
 
@@ -120,6 +122,7 @@ impl Rights {
         let before = draft.base();
         if matches!(self, Self::Admin) {
             grants::grant_and_trust(&mut draft)?;
+            protection::record(&mut draft)?;
         }
 
         // Writing the applications makes this transaction fail if another one changes their trust or their grants
@@ -140,6 +143,7 @@ impl Rights {
         let transaction = draft.transaction();
         if let Self::Deployer(user) = self {
             deployers::check(user, before, draft.tables(), &transaction).map_err(ControlError::forbidden)?;
+            protection::check(&draft)?;
         }
         confinement::check(before, &transaction).map_err(ControlError::forbidden)?;
         self.check_images_and_limits(before, draft.tables(), &transaction).map_err(ControlError::forbidden)?;

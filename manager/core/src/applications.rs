@@ -2,12 +2,13 @@
 //!
 //! - `request` makes the choices that a deployment leaves open, and `host_files` one of them.
 //! - `directory_mounts` and `directories` make `./data` a volume. `predecessors` asks before a volume starts empty.
-//! - `sharing` decides which replicas share a volume. `risks` asks before a change that may cost data.
-//! - `values` asks before a release loses the value of a variable, or takes one from another environment.
-//! - `deployment` turns the commands of clients into releases, and `rotation` does so for a new secret.
+//! - `sharing` decides which replicas share a volume.
+//! - `deployment` turns the files of a user into a release, and `rotation` does so for a new secret.
+//! - `rollback` returns to an earlier release or to its code, for a user or after a failure.
+//! - `traffic` defers the changes that would send traffic to something that does not work yet.
 //! - `versions` keeps the versions of secrets and configs.
 //! - `services` changes the services of an application to match a spec.
-//! - [`rollout`] decides when a release has succeeded or failed. `rollback_access` limits who has access afterwards.
+//! - [`rollout`] decides when a release has succeeded or failed.
 //! - `probation` finds the services that crash soon after their release has succeeded.
 //! - [`failing_requests`] compares the requests after a release with those before it.
 //! - `removal` removes an application with its networks, secrets and configs.
@@ -32,23 +33,22 @@ pub mod previews;
 mod probation;
 pub(crate) mod removal;
 mod request;
-pub(crate) mod risks;
-mod rollback_access;
+pub(crate) mod rollback;
 pub mod rollout;
 pub(crate) mod rotation;
-mod services;
+pub(crate) mod services;
 mod sharing;
 pub(crate) mod temporary;
 #[cfg(test)]
 mod tests;
-mod values;
+pub(crate) mod traffic;
 mod versions;
 
 pub(crate) use self::dry_run::transaction_for;
-pub use self::dry_run::{DryRun, dry_run};
+pub use self::dry_run::{DryRun, dry_run, dry_run_rollback};
 pub use self::removal::volumes_of;
 pub use self::request::{Deployment, LocalTag, Notes, RolloutOptions, ServiceRequest, WantedImage, kept_image};
-pub use self::rollback_access::{RestrictedSpec, RollbackTarget};
+pub use self::rollback::default_target;
 pub use self::rollout::progress;
 pub use self::services::running_spec;
 pub use crate::queries::releases::{changes_since, release, releases, services_of};

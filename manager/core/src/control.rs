@@ -34,8 +34,9 @@ use crate::applications::failing_requests::{self, RequestSample};
 use crate::applications::git::{self, GitCommand, GitReport};
 use crate::applications::preview_deployment::check_service;
 use crate::applications::previews::{self, PreviewCommand};
-use crate::applications::risks::check_scaling;
-use crate::applications::{Deployment, Notes, RolloutOptions, deployment, removal, rotation};
+use crate::applications::{
+    Deployment, Notes, RolloutOptions, deployment, removal, rollback, rotation, services, traffic,
+};
 use crate::managed_volumes::{self, TargetCommand, VolumeCommand};
 use crate::nodes::quorum::Quorum;
 use crate::nodes::reboots::{self, RebootCommand};
@@ -44,6 +45,7 @@ use crate::operations;
 use crate::outcome::{ControlError, Outcome};
 use crate::plan::draft::Draft;
 use crate::problems::alerts::{self, AlertCommand};
+use crate::risks;
 use crate::routes::dns::{self, DnsCommand};
 use crate::routes::route_errors::{self, RouteTraffic};
 use crate::routes::{self, certificates, floating_ip, public_addresses};
@@ -171,7 +173,7 @@ pub enum Command {
     Deploy {
         deployment: Box<Deployment>,
     },
-    /// Creates a release that repeats release `to`, or else the last successful one before the
+    /// Creates a release that repeats release `to` or its code, or else those of the last successful one before the
     /// current one.
     RollBackApplication {
         name: String,
@@ -430,20 +432,30 @@ pub fn change(
     if let Command::Preview { command: PreviewCommand::Up(request), .. } = &command {
         git::require_branch(&mut draft, principal, &request.name)?;
     }
+    // The rollback after a cancellation must not grant what a deployer has put into an earlier release.
+    let cancels =
+        cancelled.is_some() || matches!(command, Command::Access { command: AccessCommand::RemoveUser { .. } });
+    let released = match &command {
+        Command::Deploy { deployment } => Some(deployment.application.clone()),
+        Command::RollBackApplication { name, .. } => Some(name.clone()),
+        _ => None,
+    };
     let outcome = match command {
         Command::Deploy { deployment } if awaits_data => {
             previews::deploy_after_data(&mut draft, principal, &deployment)?;
             Outcome::Done
         }
-        command => apply(&mut draft, quorum, &rights, request.object_id(), command)?,
+        command => apply(&mut draft, quorum, &rights, principal, request.object_id(), command)?,
     };
     let after = draft.tables().clone();
-    // The rollback after a cancellation must not grant what a deployer has put into an earlier release.
-    let mut transaction = if cancelled.is_some() { draft.transaction() } else { rights.finish(draft)? };
+    let mut transaction = if cancels { draft.transaction() } else { rights.finish(draft)? };
     routes::check(tables, &transaction)?;
+    if let Some(name) = released {
+        transaction = traffic::defer(tables, transaction, &name)?;
+    }
 
     operations::admit_command(tables, &mut transaction, &operations::running(tables), &operations::running(&after))?;
-    let user = if let Principal::User(id) = principal { tables.users.get(id) } else { None };
+    let user = principal.user().and_then(|id| tables.users.get(id));
     operations::record_command(
         tables,
         &after,
@@ -502,6 +514,7 @@ fn apply(
     draft: &mut Draft<'_>,
     quorum: &Quorum,
     rights: &Rights,
+    principal: Principal,
     new: u128,
     command: Command,
 ) -> Result<Outcome, ControlError> {
@@ -511,22 +524,10 @@ fn apply(
             let owner = rights.owner_for(draft, application.as_deref(), &spec.name)?;
             check_service(draft.tables(), owner, &spec)?;
             spec.author = rights.author_of(draft.tables(), &spec);
+            spec.chosen_by = principal.user().into_iter().collect();
             draft.change(|tables, tx| service::create(tables, tx, ServiceId::from_u128(new), owner, spec))
         }
-        Command::UpdateService { id, version, mut change } => {
-            if let (ServiceChange::Spec(spec), Some(before)) = (&mut change, draft.tables().services.get(id)) {
-                check_service(draft.tables(), before.owner, spec)?;
-                check_scaling(draft.tables(), &before.spec, spec)?;
-                // An admin who keeps the image still runs what a deployer may have chosen.
-                let keeps_image = spec.task_template.container.image == before.spec.task_template.container.image;
-                spec.author = if keeps_image && rights.author() == Author::Admin {
-                    before.spec.author
-                } else {
-                    rights.author_of(draft.tables(), spec)
-                };
-            }
-            draft.change(|tables, tx| service::update(tables, tx, id, version, change))
-        }
+        Command::UpdateService { id, version, change } => update_service(draft, rights, principal, id, version, change),
         Command::CreateOneOff { service, spec } => draft.change(|tables, tx| {
             one_off::create(tables, tx, ServiceId::from_u128(new), service, rights.author(), spec)
         }),
@@ -552,15 +553,18 @@ fn apply(
         }
         Command::Deploy { deployment } => {
             let mut notes = Notes::default();
-            deployment::deploy(draft, rights, release, &deployment, &mut notes)?;
+            deployment::deploy(draft, rights, principal, release, &deployment, &mut notes)?;
             if notes.needs_client() {
-                return Err(ControlError::invalid("the volumes have changed in the meantime: deploy again"));
+                return Err(ControlError::invalid("the cluster has changed in the meantime: deploy again"));
             }
             let is_new = draft.tables().releases.contains(release);
             Ok(if is_new { Outcome::Created(release.to_string()) } else { Outcome::Done })
         }
         Command::RollBackApplication { name, to, options } => {
-            deployment::roll_back(draft, release, &name, to, &options)?;
+            let created = rollback::roll_back(draft, release, &name, to, &options)?;
+            if let Some(sentences) = risks::describe_open(&created.risks) {
+                return Err(ControlError::invalid(format!("nothing was changed. {sentences}")));
+            }
             git::pause(draft, &name, format!("{} has rolled it back", options.origin.user))?;
             Ok(Outcome::Created(release.to_string()))
         }
@@ -579,6 +583,10 @@ fn apply(
             access::owned_images::record(draft, application, &images).map(|()| Outcome::Done)
         }
         Command::CancelOperation { id } => cancellation::execute(draft, id).map(|()| Outcome::Done),
+        Command::Access { command: command @ AccessCommand::RemoveUser { id } } => {
+            access::execute(draft, new, command)?;
+            cancellation::end_operations_of(draft, id).map(|()| Outcome::Done)
+        }
         Command::Access { command } => access::execute(draft, new, command),
         Command::BackupTarget { command } => managed_volumes::target_commands::execute(draft, new, command),
         Command::BackupTest { application, command } => backup_tests::execute(draft, new, &application, command),
@@ -596,6 +604,34 @@ fn apply(
     }
 }
 
+fn update_service(
+    draft: &mut Draft<'_>,
+    rights: &Rights,
+    principal: Principal,
+    id: ServiceId,
+    version: u64,
+    mut change: ServiceChange,
+) -> Result<Outcome, ControlError> {
+    let tables = draft.base();
+    let before = service_state::load(tables, id)?;
+    traffic::check_not_deferred(tables, &before)?;
+    if let ServiceChange::Spec(spec) = &mut change {
+        check_service(tables, before.owner, spec)?;
+        risks::mounts::check_scaling(tables, &before.spec, spec)?;
+
+        // An admin who keeps the image still runs what a deployer may have chosen.
+        let keeps_image = spec.task_template.container.image == before.spec.task_template.container.image;
+        let keeps_author = keeps_image && rights.author() == Author::Admin;
+        spec.author = if keeps_author { before.spec.author } else { rights.author_of(tables, spec) };
+        spec.chosen_by = if keeps_image { before.spec.chosen_by.clone() } else { BTreeSet::new() };
+        if !spec.has_code_of(&before.spec) {
+            spec.chosen_by.extend(principal.user());
+        }
+    }
+    let outcome = draft.change(|tables, tx| service::update(tables, tx, id, version, change))?;
+    services::restart_dependents(draft, before.owner).map(|_| outcome)
+}
+
 fn remove_application(draft: &mut Draft<'_>, name: &str, volumes: BTreeSet<String>) -> Result<Outcome, ControlError> {
     if let Some(preview) = draft.base().applications.by_name(name).filter(|found| found.preview.is_some()) {
         return previews::start_removal(draft, preview).map(|()| Outcome::Done);
@@ -607,7 +643,7 @@ fn remove_application(draft: &mut Draft<'_>, name: &str, volumes: BTreeSet<Strin
         }
     }
     git::pause(draft, name, "the application was removed".to_owned())?;
-    crate::applications::risks::forget_dropped_mounts(draft, name)?;
+    risks::mounts::forget_dropped_mounts(draft, name)?;
     draft.change(|tables, tx| removal::start(tables, tx, name, volumes))
 }
 

@@ -18,6 +18,9 @@ pub mod nodes;
 // Services, their tasks and their networks.
 pub mod services;
 
+// The changes that need the consent of a user.
+mod risks;
+
 // Copies of data, and backups.
 pub mod managed_volumes;
 

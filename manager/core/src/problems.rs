@@ -51,8 +51,7 @@ pub use undecided::Undecided;
 #[must_use]
 pub fn find(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Problem> {
     let mut problems = current(tables, reachable, now);
-    problems.extend(releases::notable_rollbacks(tables, now));
-    problems.extend(releases::notable_service_rollbacks(tables, now));
+    problems.extend(releases::notable_failures(tables, now));
     problems
 }
 

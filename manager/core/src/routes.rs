@@ -48,10 +48,10 @@ pub fn dns_connection(tables: &Tables) -> Option<&DnsConnection> {
     tables.route_settings.iter().next()?.dns.as_ref()
 }
 
-/// Returns the routes of all services, each with its service.
+/// Returns the routes that get traffic, each with its service.
 pub fn all(tables: &Tables) -> impl Iterator<Item = (&Arc<Service>, &Route)> {
     let services = tables.services.find(Key::Routes).filter(|service| !service.removed);
-    services.flat_map(|service| service.spec.routes.iter().map(move |route| (service, route)))
+    services.flat_map(|service| service.served_routes().map(move |route| (service, route)))
 }
 
 /// Returns the route of the dashboard, if it has one.
@@ -305,9 +305,12 @@ pub(crate) fn check(before: &Tables, transaction: &Transaction) -> Result<(), Co
         Action::Create(_) | Action::Update(_) | Action::Delete(..) => None,
     });
     let is_changed = |service: &&Arc<Service>| {
-        let old = before.services.get(service.id).map(|old| (&old.spec.routes, &old.endpoint.ports));
+        let old =
+            before.services.get(service.id).map(|old| (&old.spec.routes, &old.endpoint.ports, &old.closed_frontends));
         let is_relevant = !service.spec.routes.is_empty() || proxy_port(before, service).is_some();
-        !service.removed && is_relevant && old != Some((&service.spec.routes, &service.endpoint.ports))
+        !service.removed
+            && is_relevant
+            && old != Some((&service.spec.routes, &service.endpoint.ports, &service.closed_frontends))
     };
     let changed: Vec<_> = written.filter(is_changed).collect();
     if changed.is_empty() {
@@ -319,7 +322,7 @@ pub(crate) fn check(before: &Tables, transaction: &Transaction) -> Result<(), Co
         check_ports(&after, route)?;
     }
     for service in changed.into_iter().filter(|service| !service.spec.routes.is_empty()) {
-        for route in &service.spec.routes {
+        for route in service.served_routes() {
             check_unique(&after, service, route)?;
             check_references(&after, route, transaction.at)?;
         }
@@ -360,10 +363,11 @@ fn check_ports(tables: &Tables, route: &Route) -> Result<(), ControlError> {
     };
     let name = &service.spec.name;
     let address = route.address();
-    let message = format!(
-        "service {name} publishes port {port}, which routes such as {address} need: give {name} a route instead, or \
-         publish another port"
-    );
+    let remedy = match service.spec.routes.first() {
+        Some(own) => format!("remove that port, because the route {} already leads to {name}", own.address()),
+        None => format!("give {name} a route instead, or publish another port"),
+    };
+    let message = format!("service {name} publishes port {port}, which routes such as {address} need: {remedy}");
     Err(ControlError::new(ControlErrorKind::Conflict, message))
 }
 
@@ -376,7 +380,12 @@ fn check_unique(tables: &Tables, service: &Service, route: &Route) -> Result<(),
         let owner_name = &owner.spec.name;
         let certificates = route.certificate.as_ref().zip(other.certificate.as_ref());
         let message = if owner.id != service.id && other.path == route.path {
-            format!("services {name} and {owner_name} both have the route {}: remove one", route.address())
+            let remedy = if owner.owner == service.owner && service.owner != Owner::Cluster {
+                "keep it in one. If the other inherits it through a YAML anchor or 'extends', give that one 'x-routes: []'"
+            } else {
+                "remove one"
+            };
+            format!("services {name} and {owner_name} both have the route {}: {remedy}", route.address())
         } else if certificates.is_some_and(|(own, other)| own.name != other.name) {
             format!("the routes {} and {} have different certificates for one host", route.address(), other.address())
         } else {

@@ -3,7 +3,7 @@
 //! - `service`, `service_state` and `one_off` carry out commands, as `network`, `payload` and `csi_volume` do for the
 //!   objects that services use.
 //! - `orchestrator` creates, places and replaces the tasks. `autoscaling` chooses their number.
-//! - `references` and `restrictions` check and adapt the spec that a rollback restores.
+//! - `previous_version` chooses the spec that a rollback restores, and `references` checks its secrets and configs.
 //! - `allocator`, `host_names` and `leases` give tasks what they need, and `listening` says whether their ports answer.
 
 pub mod allocator;
@@ -16,7 +16,7 @@ pub mod network;
 pub(crate) mod one_off;
 pub mod orchestrator;
 pub(crate) mod payload;
+pub mod previous_version;
 pub(crate) mod references;
-pub mod restrictions;
 pub mod service;
 pub(crate) mod service_state;

@@ -379,7 +379,7 @@ fn dependencies(application: &str, replica: Replica<'_>, members: &[&Member<'_>]
             Some("service_completed_successfully") => DependencyCondition::ServiceCompletedSuccessfully,
             _ => DependencyCondition::ServiceStarted,
         };
-        Some(Dependency { service: scoped_service_name(application, key), condition, optional: false })
+        Some(Dependency { service: scoped_service_name(application, key), condition, optional: false, restart: false })
     };
     let mut all: Vec<_> =
         replica.label("com.docker.compose.depends_on").unwrap_or_default().split(',').filter_map(read).collect();

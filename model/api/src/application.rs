@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use skep_model::application::{Origin, ReleaseReason, ReleaseState};
 use skep_model::project::{Project, UsedValues, VolumeQuestion};
+use skep_model::risk::{Risk, RiskId};
 use skep_model::units::Nanos;
 use skep_model::{SecretBytes, ServiceSpec, Timestamp};
 
@@ -38,7 +39,7 @@ pub struct DeployRequest {
     /// Whether the sources of bind mounts are paths on the daemon's host, because the client runs there.
     pub has_host_files: bool,
     pub project: Project,
-    /// Whether the client can answer the `Questions` in a response. Otherwise they are only warnings.
+    /// Whether the client can answer the `Questions` and `Risks` in a response. Otherwise they are only warnings.
     pub answers_questions: bool,
     /// The `Source` of the predecessor that each new volume continues with, or null for none.
     pub answers: BTreeMap<String, Option<String>>,
@@ -46,8 +47,8 @@ pub struct DeployRequest {
     pub follows_compose: bool,
     /// Whether each replica gets its own volume, by the name of the volume. Default: see `FollowsCompose`.
     pub per_replica: BTreeMap<String, bool>,
-    /// Whether the user has accepted the `Risks` in a response.
-    pub accepts_risks: bool,
+    /// Whether to replace the tasks of the services even if nothing has changed.
+    pub force_recreate: bool,
     /// Whether new volumes may start empty although Docker has volumes with their names.
     pub ignores_docker_volumes: bool,
     /// Whether services without `RegistryAuth` keep the credentials that they have.
@@ -56,7 +57,7 @@ pub struct DeployRequest {
     /// its deployers gets status 428.
     pub trust: bool,
     /// The number of the newest release that the client knows, or 0. If there is a newer one, the
-    /// response has status 409.
+    /// response has status 503.
     pub based_on: u64,
     /// Whether to deploy even if there is a newer or an unfinished release.
     pub force: bool,
@@ -66,6 +67,8 @@ pub struct DeployRequest {
     pub generated_secrets: BTreeSet<String>,
     /// With these, the cluster asks before the application loses a value, or gets one of another environment.
     pub values: Option<UsedValues>,
+    /// The client's own warnings. The release keeps them, so that the next deployment need not repeat them.
+    pub warnings: BTreeSet<String>,
     pub options: RolloutOptions,
 }
 
@@ -137,10 +140,13 @@ pub struct AccessRequest {
 #[serde(rename_all = "PascalCase", default)]
 pub struct RolloutOptions {
     pub origin: Origin,
-    /// The release fails if it makes no progress for this long. Default: 5 minutes.
+    /// The release fails if it has not succeeded after this time. By default, it fails after 5 minutes without progress.
     pub timeout: Option<Nanos>,
     /// Whether the services stay as they are if the release fails.
     pub no_rollback: bool,
+    /// The risks that the user accepts, each as `KIND:SUBJECT`.
+    #[cfg_attr(feature = "schema", schemars(with = "Vec<String>"))]
+    pub accept: BTreeSet<RiskId>,
 }
 
 /// The request for `POST /skep/v1/applications/{name}/rollback`.
@@ -151,12 +157,8 @@ pub struct RollbackRequest {
     /// The number of the release. Default: the last successful one before the current one.
     pub to: Option<u64>,
     pub options: RolloutOptions,
-    /// Whether the rollback may take a volume with data from a service, or remove the last route or port.
-    pub accepts_risks: bool,
-    /// Whether to restore the release's logins, allowed addresses, routes and ports even if they admit more clients.
-    pub restores_access: bool,
-    /// Whether to restore the routes and ports that were removed since the release. Required if there are any.
-    pub reopens: Option<bool>,
+    /// Whether only the code of the services returns. Their mounts, secrets, routes and replicas then stay.
+    pub code_only: bool,
 }
 
 /// The request for `POST /skep/v1/secrets/{id}/rotate`. The response is a list of service names.
@@ -190,8 +192,10 @@ pub struct Changes {
     pub questions: Vec<VolumeQuestion>,
     /// The paths of the directories that need a `Seed`. If there are any, nothing was deployed.
     pub missing_seeds: BTreeSet<String>,
-    /// The changes that may cost data, unless the request accepts them. If there are any, nothing was deployed.
-    pub risks: Vec<String>,
+    /// The changes that can lose data or let someone in. If one is `open` or `refused`, nothing was deployed.
+    pub risks: Vec<Risk>,
+    /// The number of the release to which a rollback returns.
+    pub rollback_target: Option<u64>,
 }
 
 /// The output of `skep up`, `skep plan` and `skep preview up` with `--format json`.
@@ -203,7 +207,7 @@ pub struct Report {
     pub status: ReportStatus,
     /// The cause of a failure.
     pub error: Option<String>,
-    /// Whether a part of the cluster was unavailable, so that the same command may succeed later.
+    /// Whether the same command may succeed later: a part of the cluster was unavailable, or another deployment ran.
     pub is_transient: bool,
     /// The number of the release. 0 in a plan, and if a failure has come before the release.
     pub release: u64,
@@ -215,6 +219,7 @@ pub struct Report {
     #[serde(rename = "URLs")]
     pub urls: Vec<String>,
     pub warnings: Vec<String>,
+    pub risks: Vec<Risk>,
     pub preview: Option<crate::preview::Preview>,
 }
 
@@ -266,12 +271,14 @@ pub struct ServiceChange {
     pub name: String,
     pub action: ServiceAction,
     pub fields: Vec<FieldChange>,
-    /// Number of running tasks that will stop. Only set in a plan, like the next two fields.
+    /// Number of running tasks that will stop. Only set in a plan, like the next three fields.
     pub stopped_tasks: u64,
     /// Number of new tasks, by the host name of their node.
     pub new_tasks: BTreeMap<String, u64>,
     /// The reason why a task will not get a node. Empty if all tasks fit.
     pub problem: String,
+    /// Whether the service will have no running task for a moment, because its tasks stop before the new ones start.
+    pub pauses: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -325,6 +332,8 @@ pub struct Application {
     pub has_deployers: bool,
     /// The env files and the files of secrets that its releases have used, relative to the project.
     pub value_files: BTreeSet<String>,
+    /// The warnings that the current release has caused. Only admins and its deployers get them.
+    pub warnings: BTreeSet<String>,
 }
 
 /// A release, without its spec.
@@ -337,6 +346,7 @@ pub struct Release {
     pub origin: Origin,
     pub reason: ReleaseReason,
     pub state: ReleaseState,
+    pub risks: Vec<Risk>,
 }
 
 /// The progress of a service.

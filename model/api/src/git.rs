@@ -109,6 +109,7 @@ impl BranchState {
 pub struct RetryRequest {
     /// Default: the main branch.
     pub branch: Option<String>,
-    /// Whether the latest commit of the main branch may lose a mount or a value. It must have failed before.
-    pub accepts_risks: bool,
+    /// The risks of the main branch's latest commit that the user accepts, each as `KIND:SUBJECT`. It must have failed before.
+    #[cfg_attr(feature = "schema", schemars(with = "Vec<String>"))]
+    pub accept: std::collections::BTreeSet<skep_model::risk::RiskId>,
 }

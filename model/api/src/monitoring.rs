@@ -51,7 +51,7 @@ pub enum MetricKind {
     Node,
     /// The same values, except that the third is the bytes read and written per second.
     Service,
-    /// Values per second: requests, responses with status 5xx, and the sum of their latencies in seconds.
+    /// Values per second: requests, failed requests, and the sum of their latencies in seconds.
     Route,
 }
 

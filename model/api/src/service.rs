@@ -141,7 +141,7 @@ impl From<&skep_model::Service> for Service {
                 state: Some(status.state),
                 started_at: status.started_at,
                 completed_at: status.completed_at,
-                message: status.full_message(),
+                message: status.message.clone(),
                 obstacle: status.obstacle,
             }),
             job_status: service.job_status.map(|status| JobStatus {

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
 
 use crate::backup_test::{BackupTests, TestRun};
+use crate::entry_points::EntryPoints;
 use crate::id::{TaskId, ids};
 use crate::meta::Meta;
 use crate::owned_image::OwnedImage;
@@ -18,6 +19,7 @@ use crate::owner::{ApplicationId, Grants, Owner, Trust};
 use crate::preview::{Preview, PreviewSettings};
 use crate::project::UsedValues;
 use crate::registry_login::RegistryLogin;
+use crate::risk::Risk;
 use crate::task::Slot;
 use crate::units::Nanos;
 use crate::{CsiVolumeSpec, NetworkSpec, ServiceSpec, Timestamp};
@@ -84,10 +86,15 @@ pub struct Application {
     /// The jobs whose work a restore or a promotion may have undone. The next deployment runs them again.
     #[added]
     pub undone_jobs: BTreeSet<crate::id::ServiceId>,
-    /// The services as they last ran in a release that had succeeded, including updates of single services. It says who has
-    /// access after a rollback, as long as the current release has never succeeded.
+    /// All that has identified the Git repositories of its deployments. See [`crate::project::Project::repository`].
     #[added]
-    pub last_successful_state: Option<Arc<ApplicationSpec>>,
+    pub repositories: BTreeSet<String>,
+    /// The digests of the directories that are volumes, by their paths, as the last pushes had them.
+    #[added]
+    pub directory_digests: BTreeMap<String, String>,
+    /// The routes and ports as admins have last set them. A deployer cannot weaken their protection.
+    #[added]
+    pub admin_protection: EntryPoints,
 }
 
 impl Application {
@@ -114,7 +121,9 @@ impl Application {
             registry_logins: Vec::new(),
             unavailable_services: BTreeSet::new(),
             undone_jobs: BTreeSet::new(),
-            last_successful_state: None,
+            repositories: BTreeSet::new(),
+            directory_digests: BTreeMap::new(),
+            admin_protection: EntryPoints::default(),
             host_names: HostNames::PerTask,
         }
     }
@@ -169,6 +178,9 @@ pub struct FailingRequests {
     pub cause: String,
     /// Whether so many requests have failed, for so long, that the release is rolled back.
     pub is_clear: bool,
+    /// Whether none of the recent requests has succeeded.
+    #[added]
+    pub is_outage: bool,
 }
 
 /// The update of an application's services to its current release.
@@ -183,9 +195,26 @@ pub struct Rollout {
     pub fallback: Option<Fallback>,
     /// The number of the failed release, if this rollout is the return from it.
     pub undoes: Option<u64>,
+    /// Whether `timeout` counts from the start of the release, whatever the tasks do.
+    #[added]
+    pub has_deadline: bool,
+    /// The changes that wait until the other ones work.
+    #[added]
+    pub deferred: Option<DeferredChanges>,
 }
 
-/// The last state of an application that is known to work.
+/// The changes of a release that come last, so that traffic only moves to something that works (ADR 99).
+#[derive(Clone, Debug, Default, PartialEq, Extensible)]
+pub struct DeferredChanges {
+    /// The released specs of the services that do not have them yet, or have routes and ports that are still closed.
+    pub specs: Vec<ServiceSpec>,
+    /// The names of the services that keep their earlier version, because they hand routes or ports over.
+    pub waiting: BTreeSet<String>,
+    /// The names of the services that the release removes, and that still run.
+    pub leaving: BTreeSet<String>,
+}
+
+/// The state of an application before a release.
 #[derive(Clone, Debug, PartialEq, Extensible)]
 pub struct Fallback {
     pub release: u64,
@@ -197,6 +226,9 @@ pub struct Fallback {
     /// The names of the services that were stopped before the deployment. If the rollout fails, they are stopped again.
     #[added]
     pub stopped: BTreeSet<String>,
+    /// The names of the jobs that have completed since. Their work, such as a migration, may not suit the earlier code.
+    #[added]
+    pub jobs: BTreeSet<String>,
 }
 
 /// One version of an application.
@@ -214,6 +246,12 @@ pub struct Release {
     /// The metadata from before `skep recover`, which creates all objects anew.
     #[added]
     pub original_meta: Option<Meta>,
+    /// The risks that its author has accepted, or was told about.
+    #[added]
+    pub risks: Vec<Risk>,
+    /// The warnings that its deployment has caused. The next deployment does not repeat them.
+    #[added]
+    pub warnings: BTreeSet<String>,
 }
 
 impl Release {
@@ -222,8 +260,7 @@ impl Release {
     pub const fn has_ever_succeeded(&self) -> bool {
         match &self.state {
             ReleaseState::Succeeded => true,
-            // Earlier versions did not record `is_late`.
-            ReleaseState::Failed(failure) => failure.is_late || failure.late_rollback_to.is_some(),
+            ReleaseState::Failed(failure) => failure.is_late,
             ReleaseState::Deploying | ReleaseState::Replaced => false,
         }
     }
@@ -252,6 +289,12 @@ pub struct ApplicationSpec {
     /// `None` if the client has not reported them.
     #[added]
     pub values: Option<UsedValues>,
+    /// Whether it comes from `skep up`, and not from `stack deploy`.
+    #[added]
+    pub follows_compose: bool,
+    /// The volumes for which the Compose file says whether replicas share them.
+    #[added]
+    pub decided_volumes: BTreeSet<String>,
 }
 
 /// A service of a release.
@@ -292,11 +335,36 @@ pub enum ReleaseReason {
     Rollback(u64),
     /// A new version of the secret with this name.
     SecretRotation(String),
+    /// A return to the code of the release with this number. All other settings have stayed.
+    CodeRollback(u64),
+}
+
+impl ReleaseReason {
+    /// Returns the number of the release to which a rollback of either kind returns.
+    #[must_use]
+    pub const fn rollback_target(&self) -> Option<u64> {
+        match *self {
+            Self::Rollback(number) | Self::CodeRollback(number) => Some(number),
+            Self::Deployment | Self::SecretRotation(_) => None,
+        }
+    }
+
+    /// Returns a phrase such as "rollback to release 2", or `None` for a deployment.
+    #[must_use]
+    pub fn describe(&self) -> Option<String> {
+        match self {
+            Self::Deployment => None,
+            Self::Rollback(number) => Some(format!("rollback to release {number}")),
+            Self::CodeRollback(number) => Some(format!("rollback to the code of release {number}")),
+            Self::SecretRotation(secret) => Some(format!("new value of secret {secret}")),
+        }
+    }
 }
 
 /// The result of a release's rollout.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[expect(clippy::large_enum_variant, reason = "an application has about ten releases")]
 pub enum ReleaseState {
     #[default]
     Deploying,
@@ -319,19 +387,46 @@ pub struct ReleaseFailure {
     /// The task whose log may explain the failure.
     #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
     pub task: Option<TaskId>,
-    /// The reason why the return to the last good release failed, too.
+    /// The reason why the cluster has not rolled the release back, or why that has failed, too.
     pub rollback_error: Option<String>,
     /// The problem that the failed service had. A rollback usually ends it.
     pub problem: Option<Box<crate::problem::Problem>>,
-    /// The number of the release to which the cluster has returned after the release had already
-    /// succeeded. No client has seen such a rollback.
-    pub late_rollback_to: Option<u64>,
-    /// A sentence for each effect that the rollback has on who has access.
+    /// The number of the release that ran before, unless there was none, or the user has turned rollbacks off.
+    pub fallback: Option<u64>,
+    /// Sentences about the jobs that have run, and about the changes to access and values that were undone.
     #[added]
-    pub access_notes: Vec<String>,
+    pub notes: Vec<String>,
     /// Whether the release had succeeded before it failed.
     #[added]
     pub is_late: bool,
+    #[added]
+    pub rollback: AutomaticRollback,
+}
+
+/// The cluster's response to the failure of a release (ADR 98).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub enum AutomaticRollback {
+    /// It has changed nothing.
+    #[default]
+    None,
+    /// It has returned to the state before the release.
+    Whole,
+    /// It has created a release in which the services with these names have their earlier code.
+    Code(Vec<String>),
+}
+
+impl ReleaseFailure {
+    /// Returns the sentences with the commands that go back and forward.
+    #[must_use]
+    pub fn advice(&self, application: &str) -> String {
+        let forward = "To go forward, fix the cause and run 'skep up'.";
+        match self.fallback {
+            Some(_) if self.rollback == AutomaticRollback::Whole && self.rollback_error.is_none() => forward.to_owned(),
+            Some(number) => format!("To go back completely, run 'skep rollback -p {application} {number}'. {forward}"),
+            None => format!("To go back, run 'skep rollback -p {application}'. {forward}"),
+        }
+    }
 }
 
 impl ApplicationSpec {

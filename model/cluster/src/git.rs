@@ -96,6 +96,9 @@ pub struct GitBranch {
     /// The hash of the commit whose risks a user has accepted.
     #[added]
     pub confirmed: Option<String>,
+    /// The risks that the user has accepted for that commit.
+    #[added]
+    pub accepted_risks: std::collections::BTreeSet<crate::risk::RiskId>,
 }
 
 /// One attempt to deploy a commit.

@@ -5,6 +5,7 @@ use skep_encoding::Extensible;
 pub use skep_ip::Protocol;
 
 use crate::address_range::AddressRange;
+use crate::target::Frontend;
 use crate::units::is_zero;
 
 /// The usual ports of databases, caches and queues, which are seldom meant for the internet.
@@ -37,7 +38,36 @@ impl PortConfig {
     #[must_use]
     pub fn is_public(&self) -> bool {
         let allows_all = self.allow.is_empty() || self.allow.iter().any(|range| matches!(range.subnet(), (_, 0)));
-        allows_all && !self.host_ip.is_some_and(|address| address.is_loopback())
+        allows_all && !self.is_local()
+    }
+
+    /// Returns whether only the node itself can connect.
+    #[must_use]
+    pub fn is_local(&self) -> bool {
+        self.host_ip.is_some_and(|address| address.is_loopback())
+    }
+
+    #[must_use]
+    pub const fn frontend(&self) -> Frontend {
+        Frontend::Port(self.protocol, self.published_port)
+    }
+
+    /// Returns whether both ports have the same published number. Ports whose number is chosen automatically are
+    /// compared by their target.
+    #[must_use]
+    pub fn has_number_of(&self, other: &Self) -> bool {
+        self.frontend() == other.frontend() && (self.published_port != 0 || self.target_port == other.target_port)
+    }
+
+    /// Returns the port as people name it, such as `8080` or `53/udp`. That is the target if the number is chosen
+    /// automatically.
+    #[must_use]
+    pub fn label(&self) -> String {
+        let number = if self.published_port == 0 { self.target_port } else { self.published_port };
+        match self.protocol {
+            Protocol::Tcp => number.to_string(),
+            other => format!("{number}/{}", other.as_str()),
+        }
     }
 
     /// Returns a warning if this port of `service` opens a database to everybody.

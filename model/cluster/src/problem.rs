@@ -117,7 +117,7 @@ pub enum ProblemKind {
     Dns,
     FloatingIp,
     Reboot,
-    /// Many requests to the route with this address get status 5xx.
+    /// Many requests to the route with this address fail.
     RouteErrors(String),
     /// The repository of an application cannot be read.
     GitCheck,

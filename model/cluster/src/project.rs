@@ -36,6 +36,9 @@ pub struct Project {
     pub id: String,
     /// The directories that are volumes. The cluster replaces all bind mounts of them, and of the paths in them.
     pub directories: Vec<ProjectDirectory>,
+    /// What identifies the Git repository: its first commits, and its remotes as `HOST/PATH`. Empty if there is none.
+    #[added]
+    pub repository: BTreeSet<String>,
 }
 
 /// A directory in a project that services write to, such as `./data`.
@@ -56,6 +59,9 @@ pub struct ProjectDirectory {
     #[serde(skip)]
     #[added]
     pub has_lost_place: bool,
+    /// The digest of the content, if the directory is part of a commit that the cluster has checked out.
+    #[added]
+    pub digest: Option<String>,
 }
 
 /// A volume that would be created, although the cluster has data that looks like its predecessor.
@@ -100,6 +106,17 @@ pub fn directory_volume(application: &str, path: &str) -> String {
     }
     let hash: String = Sha256::digest(path)[..4].iter().map(|byte| format!("{byte:02x}")).collect();
     format!("{name}.h{hash}")
+}
+
+/// Returns the address of a Git repository as `HOST/PATH`, which is the same for SSH and HTTPS, and has no credentials.
+#[must_use]
+pub fn repository_address(url: &str) -> String {
+    let (authority, path) = match url.split_once("://") {
+        Some((_, rest)) => rest.split_once('/').unwrap_or((rest, "")),
+        None => url.split_once(':').unwrap_or(("", url)),
+    };
+    let host = authority.rsplit('@').next().and_then(|host| host.split(':').next()).unwrap_or_default();
+    format!("{host}/{}", path.trim_matches('/').trim_end_matches(".git")).to_lowercase()
 }
 
 /// The names of the values that a client has looked up for a project (ADR 84). It has none of the values.
@@ -189,6 +206,15 @@ mod tests {
         let names: BTreeSet<_> = paths.iter().map(|path| directory_volume("shop", path)).collect();
         assert_eq!(names.len(), paths.len(), "{names:?}");
         assert!(names.iter().all(|name| name.is_ascii() && name.len() < 255 && without_replica(name) == name));
+    }
+
+    #[test]
+    fn repository_has_one_address_for_all_protocols() {
+        for url in
+            ["git@git.test:Team/shop.git", "ssh://git@git.test:2222/team/shop", "https://ci:pw@git.test/team/shop/"]
+        {
+            assert_eq!(repository_address(url), "git.test/team/shop");
+        }
     }
 
     #[test]

@@ -445,7 +445,7 @@ pub fn parse_users(secret: &[u8]) -> Result<Vec<(&str, Password<'_>)>, String> {
     if users.is_empty() { Err("it lists no user".into()) } else { Ok(users) }
 }
 
-/// A rise in the share of a route's responses with status 5xx.
+/// A rise in the share of a route's requests that fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Extensible)]
 pub struct RouteErrors {
     /// The time at which the leader has noticed it.

@@ -1,5 +1,6 @@
 //! Services: the specs, their validation, and the stored objects.
 
+mod code;
 mod limits;
 mod settings;
 
@@ -75,6 +76,10 @@ pub struct ServiceSpec {
     /// The tasks to which a node prefers to send connections. Default: all. Not part of Docker's API.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prefer: Option<Locality>,
+    /// The users who have chosen the code, without the clients of the daemon's socket. Set by the leader.
+    #[serde(skip)]
+    #[added]
+    pub chosen_by: BTreeSet<crate::UserId>,
 }
 
 /// A service that another one waits for when it is created or updated.
@@ -87,6 +92,10 @@ pub struct Dependency {
     /// Whether to start anyway if the other service does not exist or has failed for good.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub optional: bool,
+    /// Whether this service gets new tasks whenever an update or a restart gives the other service new tasks.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[added]
+    pub restart: bool,
 }
 
 /// The state that a dependency must reach. The names are those of Compose files.
@@ -204,21 +213,6 @@ pub struct UpdateStatus {
     #[added]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_automatic_rollback: bool,
-    /// A sentence for each effect that an automatic rollback has on who has access.
-    #[added]
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub access_notes: Vec<String>,
-}
-
-impl UpdateStatus {
-    /// Returns the message, followed by the notes about access.
-    #[must_use]
-    pub fn full_message(&self) -> String {
-        if self.access_notes.is_empty() {
-            return self.message.clone();
-        }
-        format!("{}. {}", self.message, self.access_notes.join(" "))
-    }
 }
 
 /// A reason why an update has not replaced all tasks that its [`UpdateState`] does not show.
@@ -325,7 +319,7 @@ pub struct Service {
     #[added]
     #[serde(skip)]
     pub has_no_standbys: bool,
-    /// The routes on which the share of status 5xx has risen, by `HOST[/PATH]`.
+    /// The routes on which the share of failed requests has risen, by `HOST[/PATH]`.
     #[added]
     #[serde(skip)]
     pub failing_routes: BTreeMap<String, crate::route::RouteErrors>,
@@ -333,6 +327,11 @@ pub struct Service {
     #[added]
     #[serde(skip)]
     pub original_ports: Option<Vec<u16>>,
+    /// The routes and ports in the spec that get no traffic, because a release has yet to move them here, or has moved
+    /// them away (ADR 99).
+    #[added]
+    #[serde(skip)]
+    pub closed_frontends: BTreeSet<Frontend>,
 }
 
 /// The ports and virtual IPs of a service.
@@ -377,6 +376,22 @@ impl Service {
         self.paused_routes.get_key_value(&route.address()).or_else(|| self.paused_routes.get_key_value(&route.host))
     }
 
+    /// Returns the routes that get traffic.
+    pub fn served_routes(&self) -> impl Iterator<Item = &Route> {
+        let closed = &self.closed_frontends;
+        self.spec.routes.iter().filter(|route| closed.is_empty() || !closed.contains(&Frontend::Route(route.address())))
+    }
+
+    /// Returns the spec without the [closed](Self::closed_frontends) routes and ports.
+    #[must_use]
+    pub fn served_spec(&self) -> ServiceSpec {
+        let mut spec = ServiceSpec { routes: self.served_routes().cloned().collect(), ..self.spec.clone() };
+        if let Some(endpoint) = &mut spec.endpoint_spec {
+            endpoint.ports.retain(|port| !self.closed_frontends.contains(&port.frontend()));
+        }
+        spec
+    }
+
     /// Returns a service without addresses, which has never been updated.
     #[must_use]
     pub fn new(id: ServiceId, owner: Owner, spec: ServiceSpec, now: Timestamp) -> Self {
@@ -398,6 +413,7 @@ impl Service {
             ready_before: None,
             has_no_standbys: false,
             original_ports: None,
+            closed_frontends: BTreeSet::new(),
             failing_routes: Default::default(),
             paused_routes: BTreeMap::new(),
             spec,
@@ -417,6 +433,17 @@ impl ServiceSpec {
             let auth = other.task_template.container.registry_auth.clone();
             Arc::make_mut(&mut self.task_template).container.registry_auth = auth;
         }
+    }
+
+    #[must_use]
+    pub const fn is_scaled_to_zero(&self) -> bool {
+        matches!(self.mode, ServiceMode::Replicated { replicas: 0 })
+    }
+
+    /// Returns whether the tasks use the network of their host, where they can open any port.
+    #[must_use]
+    pub fn uses_host_network(&self) -> bool {
+        self.task_template.networks.iter().any(|network| network.target == "host")
     }
 
     /// Returns warnings about valid settings that are probably mistakes.
@@ -601,7 +628,7 @@ impl ServiceSpec {
         }
         for port in self.ingress_ports().filter(|port| port.published_port != 0) {
             let target = Target { port: port.target_port, ..Target::default() };
-            targets.insert(Frontend::Port(port.protocol, port.published_port), target);
+            targets.insert(port.frontend(), target);
         }
         targets
     }

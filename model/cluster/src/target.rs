@@ -6,8 +6,7 @@
 use std::collections::BTreeMap;
 
 use skep_encoding::Extensible;
-
-use crate::port::Protocol;
+use skep_ip::Protocol;
 
 /// A way in which requests from outside of the cluster reach a service.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Extensible)]

@@ -123,6 +123,10 @@ pub struct TaskStatus {
     #[serde(skip)]
     #[added]
     pub eviction: Option<Eviction>,
+    /// Whether the program of the starting task's health check is missing or not executable. `message` has the details.
+    #[serde(skip)]
+    #[added]
+    pub has_unusable_check: bool,
 }
 
 /// The best sign that a task's program has started. It depends on the image, which only the node knows.

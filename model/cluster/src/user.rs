@@ -29,6 +29,17 @@ pub enum Principal {
     User(UserId),
 }
 
+impl Principal {
+    /// Returns `None` for root.
+    #[must_use]
+    pub const fn user(self) -> Option<UserId> {
+        match self {
+            Self::Root => None,
+            Self::User(id) => Some(id),
+        }
+    }
+}
+
 /// The name and the rights of a user.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

@@ -13,6 +13,7 @@ pub(crate) struct ServiceDependency {
     pub(crate) service: String,
     pub(crate) condition: DependencyCondition,
     pub(crate) is_required: bool,
+    pub(crate) restart: bool,
     /// The file name, line and YAML path, for error messages.
     pub(crate) location: String,
 }
@@ -23,6 +24,7 @@ pub(crate) fn read(keys: &mut YamlMapReader<'_>) -> anyhow::Result<Vec<ServiceDe
         service: service.to_owned(),
         condition: DependencyCondition::ServiceStarted,
         is_required: true,
+        restart: false,
         location: field.location(),
     };
     let mut depends_on = Vec::new();
@@ -59,11 +61,9 @@ fn long_form(service: &str, field: &YamlField<'_>) -> anyhow::Result<ServiceDepe
     });
     let condition = condition.transpose()?.unwrap_or_default();
     let is_required = keys.take("required").map_or(Ok(true), |field| field.flag())?;
-    // Dependent services need no restart: a service keeps its name and VIP when its tasks are
-    // replaced.
-    keys.ignore("restart");
+    let restart = keys.take("restart").map_or(Ok(false), |field| field.flag())?;
     keys.finish()?;
-    Ok(ServiceDependency { service: service.to_owned(), condition, is_required, location: field.location() })
+    Ok(ServiceDependency { service: service.to_owned(), condition, is_required, restart, location: field.location() })
 }
 
 /// Returns the services that another service depends on with the condition

@@ -173,7 +173,11 @@ impl Writer<'_> {
 
     fn dependencies(&self, spec: &ServiceSpec) -> Value {
         let keys = spec.depends_on.iter().map(|dependency| self.export.key(&dependency.service));
-        if spec.depends_on.iter().all(|it| it.condition == DependencyCondition::ServiceStarted && !it.optional) {
+        if spec
+            .depends_on
+            .iter()
+            .all(|it| it.condition == DependencyCondition::ServiceStarted && !it.optional && !it.restart)
+        {
             return keys.collect();
         }
         let mut entries = Entry::default();
@@ -188,6 +192,9 @@ impl Writer<'_> {
             );
             if dependency.optional {
                 entry.insert("required", false);
+            }
+            if dependency.restart {
+                entry.insert("restart", true);
             }
             entries.insert(&key, entry);
         }

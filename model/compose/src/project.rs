@@ -227,21 +227,24 @@ impl ComposeProject {
     /// Keeps only the named services and their dependencies. Keeps all services if `names` is
     /// empty.
     pub fn select(&mut self, names: &[String]) -> anyhow::Result<()> {
-        if names.is_empty() {
-            return Ok(());
-        }
-        let mut selected: BTreeSet<String> = BTreeSet::new();
-        for name in names {
-            let is_known = self.services.iter().any(|service| service.key == *name);
-            anyhow::ensure!(is_known, "no such service: {name}");
-            selected.insert(name.clone());
-        }
-        // Services come after their dependencies, so one pass in reverse order also finds indirect
-        // ones.
+        // Services come after their dependencies, so one pass in reverse order also finds indirect ones.
+        let mut selected = names.to_vec();
         for service in self.services.iter().rev() {
             if selected.contains(&service.key) {
                 selected.extend(service.depends_on.iter().map(|dependency| dependency.service.clone()));
             }
+        }
+        self.select_only(&selected)
+    }
+
+    /// Like [`Self::select`], but without the dependencies.
+    pub fn select_only(&mut self, selected: &[String]) -> anyhow::Result<()> {
+        if selected.is_empty() {
+            return Ok(());
+        }
+        for name in selected {
+            let is_known = self.services.iter().any(|service| service.key == *name);
+            anyhow::ensure!(is_known, "no such service: {name}");
         }
         let (retained, others) =
             std::mem::take(&mut self.services).into_iter().partition(|own| selected.contains(&own.key));

@@ -57,6 +57,7 @@ pub(crate) fn add_dependencies(
                 service: provider.clone(),
                 condition: DependencyCondition::ServiceStarted,
                 is_required: true,
+                restart: false,
                 location: field.location(),
             }),
         }

@@ -36,6 +36,7 @@ pub(crate) fn resolve(
             service: scope.service_name(&dependency.service),
             condition: dependency.condition,
             optional: !dependency.is_required,
+            restart: dependency.restart,
         };
         service.spec.depends_on = satisfied.iter().map(to_spec).collect();
         service.depends_on = satisfied;

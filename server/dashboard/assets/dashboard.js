@@ -93,7 +93,7 @@ const CHARTS = {
   service: [CPU, MEMORY, ["Disk I/O", rate, 1024, (point) => point[2]], NETWORK, RESTARTS],
   route: [
     ["Requests", perSecond, 1, (point) => point[0]],
-    ["Errors (5xx)", perSecond, 1, (point) => point[1]],
+    ["Failed requests", perSecond, 1, (point) => point[1]],
     ["Average latency", milliseconds, 0.01, (point) => (point[0] > 0 ? point[2] / point[0] : null)],
   ],
 };
@@ -262,8 +262,10 @@ function showResults(result) {
   let timer;
   new MutationObserver(() => {
     clearTimeout(timer);
-    if (result.firstChild) timer = setTimeout(() => result.replaceChildren(), $(".bad", result) ? 20000 : 6000);
+    // A question waits for its answer.
+    if (result.firstChild && !$("button", result)) timer = setTimeout(() => result.replaceChildren(), $(".bad", result) ? 20000 : 6000);
   }).observe(result, { childList: true });
+  result.addEventListener("click", (event) => event.target.matches(".dismiss") && result.replaceChildren());
   document.addEventListener("htmx:error", (event) => {
     if (!event.target.matches?.(".action")) return;
     result.replaceChildren(Object.assign(element("p", "No answer from the cluster. The action may not have been carried out."), { className: "notice bad" }));

@@ -8,8 +8,9 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use axum::{Extension, Form};
 use serde::Deserialize;
-use skep_api_types::application::{Changes, RollbackRequest, ServiceAction, ServiceChange};
+use skep_api_types::application::{Changes, RollbackRequest, RolloutOptions, ServiceAction, ServiceChange};
 use skep_api_types::service::Service;
+use skep_model::risk::{Risk, RiskState};
 use skep_model::{ServiceMode, escape};
 
 use crate::api::{Failure, html, read};
@@ -53,15 +54,46 @@ pub(crate) async fn events(Extension(visitor): Extension<Visitor>, RawQuery(quer
     visitor.get(&format!("/skep/v1/history?{}", query.unwrap_or_default())).await
 }
 
+#[derive(Deserialize)]
+pub(crate) struct Rollback {
+    to: u64,
+    #[serde(default)]
+    code_only: bool,
+    /// The risks that the visitor accepts, one on each line.
+    #[serde(default)]
+    accept: String,
+}
+
+/// The question about the risks of a rollback.
+#[derive(Template)]
+#[template(path = "risks.html")]
+struct Risks {
+    name: String,
+    to: u64,
+    code_only: bool,
+    risks: Vec<Risk>,
+    /// The value for [`Rollback::accept`]. `None` if a risk cannot be accepted.
+    accept: Option<String>,
+}
+
 pub(crate) async fn roll_back(
     Extension(visitor): Extension<Visitor>,
     Path(name): Path<String>,
-    Form(it): Form<Releases>,
+    Form(Rollback { to, code_only, accept }): Form<Rollback>,
 ) -> Answer {
-    let request = RollbackRequest { to: Some(it.to), ..RollbackRequest::default() };
+    let accept = accept.lines().map(str::parse).collect::<Result<_, String>>();
+    let accept = accept.map_err(|error| Failure::new(StatusCode::BAD_REQUEST, error))?;
+    let request = RollbackRequest { to: Some(to), code_only, options: RolloutOptions { accept, ..Default::default() } };
     let response = visitor.post(&format!("/skep/v1/applications/{}/rollback", escape(&name)), &request).await?;
-    let Changes { release, warnings, notes, .. } = read(response).await?;
-    let result = format!("Release {release} returns {name} to release {}.", it.to);
+    let Changes { release, warnings, notes, risks, .. } = read(response).await?;
+
+    if risks.iter().any(Risk::prevents_release) {
+        let is_possible = risks.iter().all(|risk| risk.state != RiskState::Refused);
+        let accept = is_possible.then(|| Vec::from_iter(risks.iter().map(|risk| risk.id().to_string())).join("\n"));
+        return html(&Risks { name, to, code_only, risks, accept });
+    }
+    let result =
+        format!("Release {release} returns {name} to {}release {to}.", if code_only { "the code of " } else { "" });
     html(&Done([vec![result], warnings, notes].concat().join(" ")))
 }
 

@@ -22,7 +22,7 @@ use skep_http::{ApiError, Caller, State};
 use skep_manager_core::control::{Command, ServiceChange};
 use skep_manager_core::outcome::Outcome;
 use skep_manager_core::problems::{TaskCounts, task_counts};
-use skep_manager_core::services::restrictions;
+use skep_manager_core::services::previous_version;
 use skep_model::container::Mount;
 use skep_model::owner::requested_application;
 use skep_model::port::{PortConfig, Protocol};
@@ -340,8 +340,12 @@ pub(super) async fn update(
             ServiceChange::Spec(Box::new(spec))
         }
         "previous" => {
-            if let Some((_, notes)) = restrictions::previous_spec(&tables, before) {
-                warnings.extend(notes.iter().map(|note| format!("{note} To change that, update the service.")));
+            if previous_version::restored_spec(before)
+                .zip(before.previous_spec.as_ref())
+                .is_some_and(|(restored, old)| restored.routes != old.routes || restored.ports().ne(old.ports()))
+            {
+                let kept = "a rollback leaves routes, their authentication and allowlists as they are";
+                warnings.push(format!("{kept}: to change them, update the service"));
             }
             ServiceChange::RollBack
         }

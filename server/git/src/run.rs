@@ -149,7 +149,9 @@ impl Job<'_> {
             format!("--git-subject={subject}"),
         ]);
         words.extend(spec.skips_override.then(|| "--git-skips-override".to_owned()));
-        words.extend((self.branch.confirmed.as_ref() == Some(&self.run.commit)).then(|| "--yes".to_owned()));
+        if self.branch.confirmed.as_ref() == Some(&self.run.commit) {
+            words.extend(self.branch.accepted_risks.iter().map(|risk| format!("--accept={risk}")));
+        }
         words.extend(spec.files.iter().map(|file| format!("--file={file}")));
         words.extend((!spec.environment.is_empty()).then(|| format!("--env={}", spec.environment)));
 

@@ -39,8 +39,9 @@ async fn take_sample(state: Arc<DaemonState>) -> std::io::Result<()> {
     let routes = tokio::time::timeout(PROXY_TIMEOUT, skep_proxy::metrics(&state.swarm.proxy_dir())).await;
     let routes = routes.ok().and_then(Result::ok);
     let exits = node.exits().take();
-    tokio::task::spawn_blocking(move || state.metrics.sample(&state.engine, routes.as_deref(), &exits, seconds_now()))
-        .await?
+    let failures = state.requests.take_failures();
+    let sample = move || state.metrics.sample(&state.engine, routes.as_deref(), &exits, &failures, seconds_now());
+    tokio::task::spawn_blocking(sample).await?
 }
 
 /// Returns the samples of the requests to a service, from the nodes that answer.

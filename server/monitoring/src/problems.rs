@@ -243,8 +243,7 @@ fn explain_application(tables: &Tables, all: &[Problem], application: &skep_mode
         summary += &format!(", at release {}", application.current);
         let newest = applications::releases(tables, application).pop().filter(|it| it.number != application.current);
         if let Some((number, ReleaseState::Failed(failure))) = newest.map(|release| (release.number, &release.state))
-            // `all` has late rollbacks.
-            && failure.late_rollback_to.is_none()
+            && problems.iter().all(|problem| problem.key.kind != ProblemKind::Rollback(number))
         {
             let plain = || Problem::new(&failure.cause).with_remedy("Fix the cause, and run 'skep up' again.");
             let then = failure.problem.as_deref().cloned().unwrap_or_else(plain);

@@ -12,6 +12,7 @@ use skep_proxy::RouteMetrics;
 use skep_worker::SERVICE_NAME_LABEL;
 
 use crate::history::History;
+use crate::request_tally::RouteFailures;
 
 /// The length of a tick in `/proc/stat`.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -110,13 +111,14 @@ impl Collector {
     }
 
     /// Reads all counters, and stores their change since the last call. Blocks. `exits` are the tasks of
-    /// each service that have ended since then, and `now` is in seconds since 1970. `routes` is `None`
+    /// each service that have ended since then, `failures` the failed requests of each route, and `now` is in seconds since 1970. `routes` is `None`
     /// if the proxy has not answered.
     pub fn sample(
         &self,
         engine: &Engine,
         routes: Option<&[RouteMetrics]>,
         exits: &BTreeMap<String, u64>,
+        failures: &BTreeMap<String, RouteFailures>,
         now: u64,
     ) -> io::Result<()> {
         let readings = read_all(engine, routes.unwrap_or_default());
@@ -143,6 +145,11 @@ impl Collector {
             for key in [(MetricKind::Service, service.clone()), (MetricKind::Node, String::new())] {
                 changes.entry(key).or_default()[5] += *count as f64;
             }
+        }
+        for (route, failures) in failures {
+            let [requests, failed, ..] = changes.entry((MetricKind::Route, route.clone())).or_default();
+            *failed = failures.count as f64;
+            *requests = failed.max(*requests + failures.abandoned as f64);
         }
         for (_, route) in changes.keys().filter(|(kind, _)| *kind == MetricKind::Route) {
             state.responses.entry(route.clone()).or_insert_with(|| self.stored_responses(route, now));
@@ -190,8 +197,7 @@ fn read_all(engine: &Engine, routes: &[RouteMetrics]) -> Vec<(MetricKind, String
     }
     for RouteMetrics { route, service, status_classes, latency_sum, .. } in routes {
         let requests = status_classes.iter().sum::<u64>() as f64;
-        let errors = status_classes[4] as f64;
-        let counters = [requests, errors, latency_sum.as_secs_f64(), 0.0, 0.0, 0.0];
+        let counters = [requests, 0.0, latency_sum.as_secs_f64(), 0.0, 0.0, 0.0];
         all.push((MetricKind::Route, route.clone(), format!("{route} {service}"), counters));
     }
     all

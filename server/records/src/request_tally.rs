@@ -1,7 +1,8 @@
-//! Counts the requests by which the leader judges a release (ADR 83).
+//! Decides which requests have failed, for charts, problems and releases alike (ADR 83).
 //!
-//! A failed request only counts if its page has worked at some time, or is the start page of its route. A scanner asks
-//! for pages that never have.
+//! A request has failed if it gets status 5xx, or waits too long for a task. Time in which the proxy waits for the client
+//! never counts. A release has further excuses: a failed request only counts against it if the page has worked at some time,
+//! or is the start page of its route. A scanner asks for pages that never have.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -16,16 +17,32 @@ use skep_proxy::RequestRecord;
 const SERVICES_MAX: usize = 500;
 /// A page is forgotten after between this many and twice as many other pages of its service have worked.
 const PAGES_MAX: usize = 1000;
-/// A request hangs if its response takes this long.
+/// A request hangs if it waits this long for a task.
 const HANG_TIME: Duration = Duration::from_secs(10);
-/// It also hangs if its client gives up after at least this long.
+/// It also hangs if its client gives up after it has waited this long.
 const PATIENCE_MIN: Duration = Duration::from_millis(900);
 /// The status in the record of a request whose client has given up.
 const CLIENT_CLOSED_REQUEST: u16 = 499;
 
-/// The recent requests of this node's routes, by the name of their service. They are only kept in memory.
+/// The recent requests of this node's routes. They are only kept in memory.
 #[derive(Debug, Default)]
-pub struct RequestTally(Mutex<BTreeMap<String, ServiceTally>>);
+pub struct RequestTally(Mutex<Tallies>);
+
+#[derive(Debug, Default)]
+struct Tallies {
+    /// By the name of the service.
+    services: BTreeMap<String, ServiceTally>,
+    /// The failures that no sample has yet, by `HOST[/PATH]`.
+    failures: BTreeMap<String, RouteFailures>,
+}
+
+/// The failed requests of a route.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RouteFailures {
+    pub count: u64,
+    /// The part of `count` whose clients have given up. The proxy has counted no response for them.
+    pub abandoned: u64,
+}
 
 #[derive(Debug, Default)]
 struct ServiceTally {
@@ -59,23 +76,28 @@ impl RecentPages {
 }
 
 impl RequestTally {
-    fn services(&self) -> MutexGuard<'_, BTreeMap<String, ServiceTally>> {
+    fn tallies(&self) -> MutexGuard<'_, Tallies> {
         self.0.lock().expect("no thread panics while holding the lock")
     }
 
     pub fn add(&self, records: &[RequestRecord]) {
-        let mut services = self.services();
-        for record in records.iter().filter(|record| record.counts_for_release) {
-            match services.get_mut(&record.service) {
-                Some(tally) => tally.add(record),
-                None => {
-                    // A renamed service must serve the pages of its predecessor.
-                    let of_host = services.values().filter(|tally| tally.host == record.host);
-                    let mut tally = ServiceTally { host: record.host.clone(), ..ServiceTally::default() };
-                    of_host.flat_map(|other| &other.working.newer).for_each(|&page| tally.working.insert(page));
-                    tally.add(record);
-                    services.insert(record.service.clone(), tally);
-                }
+        let mut tallies = self.tallies();
+        let Tallies { services, failures } = &mut *tallies;
+        for record in records.iter().filter(|record| !record.route.is_empty()) {
+            if !services.contains_key(&record.service) {
+                // A renamed service must serve the pages of its predecessor.
+                let of_host = services.values().filter(|tally| tally.host == record.host);
+                let mut tally = ServiceTally { host: record.host.clone(), ..ServiceTally::default() };
+                of_host.flat_map(|other| &other.working.newer).for_each(|&page| tally.working.insert(page));
+                services.insert(record.service.clone(), tally);
+            }
+            let tally = services.get_mut(&record.service).expect("the service has a tally");
+            let Some(has_failed) = tally.judge(record) else { continue };
+            tally.count_for_release(record, has_failed);
+            if has_failed {
+                let of_route = failures.entry(record.route.clone()).or_default();
+                of_route.count += 1;
+                of_route.abandoned += u64::from(record.status == CLIENT_CLOSED_REQUEST);
             }
         }
         while services.len() > SERVICES_MAX {
@@ -85,10 +107,15 @@ impl RequestTally {
         }
     }
 
+    /// Returns the failed requests since the last call, by `HOST[/PATH]`.
+    pub fn take_failures(&self) -> BTreeMap<String, RouteFailures> {
+        std::mem::take(&mut self.tallies().failures)
+    }
+
     /// Returns the samples of a service, oldest first.
     #[must_use]
     pub fn samples(&self, service: &str, now: Timestamp) -> Vec<RequestSample> {
-        let services = self.services();
+        let services = &self.tallies().services;
         // A period is in the future if the clock was set back.
         let samples =
             services.get(service).into_iter().flat_map(|tally| &tally.samples).filter(|(start, _)| *start <= now);
@@ -97,21 +124,36 @@ impl RequestTally {
 }
 
 impl ServiceTally {
-    fn add(&mut self, record: &RequestRecord) {
+    /// Returns whether a request has failed, or `None` if it says nothing about the service.
+    fn judge(&mut self, record: &RequestRecord) -> Option<bool> {
+        let wait = record.task_wait?;
         let page = page(record);
-        let is_plain = record.method == "GET" && !record.has_query;
-        let is_start_page = is_plain && record.is_start_page;
-        let is_lost = is_start_page && record.status == 404 && self.working.contains(page);
-        let Some(has_failed) = has_failed(record).or_else(|| is_lost.then_some(true)) else { return };
-        if !has_failed {
-            self.working.insert(page);
-        } else if !is_start_page {
-            if record.status < 400 {
+        match record.status {
+            500.. => Some(true),
+            CLIENT_CLOSED_REQUEST => (wait >= PATIENCE_MIN && !self.slow.contains(page)).then_some(true),
+            404 if is_start_page(record) && self.working.contains(page) => Some(true),
+            400.. => None,
+            _ if !record.is_from_task => None,
+            _ if wait < HANG_TIME => {
+                self.working.insert(page);
+                Some(false)
+            }
+            _ if is_start_page(record) => Some(true),
+            _ => {
                 self.slow.insert(page);
+                None
             }
-            if !self.working.contains(page) || record.status < 500 && self.slow.contains(page) {
-                return;
-            }
+        }
+    }
+
+    /// Adds a request to the samples by which the leader judges a release, unless the release has an excuse.
+    fn count_for_release(&mut self, record: &RequestRecord, has_failed: bool) {
+        let is_start_page = is_start_page(record);
+        // This is how a program announces its own maintenance (RFC 9110, section 15.6.4).
+        let is_maintenance = record.status == 503 && record.is_from_task;
+        let has_never_worked = has_failed && !is_start_page && !self.working.contains(page(record));
+        if !record.counts_for_release || is_maintenance || has_never_worked {
+            return;
         }
 
         let is_open = |start: Timestamp| record.time.since(start).max(start.since(record.time)) < SAMPLE_PERIOD;
@@ -122,7 +164,7 @@ impl ServiceTally {
             self.samples.push_back((record.time, RequestSample::default()));
         }
         let (_, sample) = self.samples.back_mut().expect("a period is open");
-        sample.has_plain_failure |= has_failed && is_plain;
+        sample.has_plain_failure |= has_failed && is_plain(record);
         sample.start_page_served += u64::from(is_start_page && !has_failed);
         sample.start_page_failed += u64::from(is_start_page && has_failed);
         let requests = if has_failed { &mut sample.failed } else { &mut sample.served };
@@ -130,17 +172,13 @@ impl ServiceTally {
     }
 }
 
-/// Returns whether a request has failed or hung, or `None` if it says nothing about the service.
-fn has_failed(record: &RequestRecord) -> Option<bool> {
-    match record.status {
-        // This is how a program announces its own maintenance (RFC 9110, section 15.6.4).
-        503 if record.is_from_task => None,
-        500.. => Some(true),
-        CLIENT_CLOSED_REQUEST if record.latency >= PATIENCE_MIN => Some(true),
-        // The time of other methods includes the client's upload.
-        ..400 if record.is_from_task => Some(record.latency >= HANG_TIME && record.method == "GET"),
-        _ => None,
-    }
+/// Returns whether a request has neither a query nor a body to provoke an error.
+fn is_plain(record: &RequestRecord) -> bool {
+    record.method == "GET" && !record.has_query
+}
+
+fn is_start_page(record: &RequestRecord) -> bool {
+    is_plain(record) && record.is_start_page
 }
 
 /// Returns a hash that is the same for `/orders/17?page=2` and `/orders/18?page=3`.
@@ -178,6 +216,8 @@ mod tests {
             is_from_task: true,
             is_start_page: path.split('?').next() == Some("/"),
             has_query: path.contains('?'),
+            route: "shop.test".into(),
+            task_wait: Some(Duration::from_secs(latency_secs)),
         }
     }
 
@@ -198,6 +238,16 @@ mod tests {
     }
 
     #[test]
+    fn route_counts_all_failures_apart_from_long_polls_and_stalled_uploads() {
+        let tally = RequestTally::default();
+        let upload = RequestRecord { task_wait: None, ..request("/upload", 499, 5) };
+        tally.add(&[request("/poll", 200, 20), request("/poll", 499, 5), upload]);
+        assert_eq!(tally.take_failures(), [].into());
+        tally.add(&[request("/new", 500, 0), request("/", 499, 5)]);
+        assert_eq!(tally.take_failures()["shop.test"], RouteFailures { count: 2, abandoned: 1 });
+    }
+
+    #[test]
     fn only_failures_of_pages_that_visitors_use_are_counted() {
         for (record, failed) in [
             (request("/", 500, 0), 1),
@@ -207,6 +257,7 @@ mod tests {
             (request("/orders/18", 499, 2), 1),
             (RequestRecord { is_from_task: false, ..request("/", 503, 0) }, 1),
             (request("/orders/18", 499, 0), 0),
+            (RequestRecord { task_wait: None, ..request("/orders/18", 499, 2) }, 0),
             (request("/orders/18", 404, 0), 0),
             (request("/orders/1'--", 500, 0), 0),
             (request("/wp-login.php", 500, 0), 0),

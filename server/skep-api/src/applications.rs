@@ -29,11 +29,11 @@ use skep_manager_core::applications::{
 use skep_manager_core::control::Command;
 use skep_manager_core::outcome::Outcome;
 use skep_manager_core::problems::{socket_warning, waiting_reason};
-use skep_manager_core::services::restrictions::Policy;
-use skep_model::application::{ApplicationSpec, ReleaseReason};
+use skep_model::application::ApplicationSpec;
 use skep_model::owned_image::OwnedImage;
 use skep_model::owner::NAMESPACE_LABEL;
 use skep_model::port::PortConfig;
+use skep_model::risk::Risk;
 use skep_model::service::EndpointSpec;
 use skep_model::user::{Principal, Role};
 use skep_model::{Application, ConfigSpec, NetworkSpec, NodeId, Release, SecretId, SecretSpec, ServiceSpec, Timestamp};
@@ -82,6 +82,8 @@ pub(super) async fn inspect(
             tables.configs.find(key()).filter(|it| !it.is_external).map(|it| format!("config {}", it.spec.name)),
         );
         described.objects.extend(tables.networks.find(key()).map(|it| format!("network {}", it.spec.name)));
+        let current = applications::release(&tables, application, application.current);
+        described.warnings = current.map(|current| current.warnings.clone()).unwrap_or_default();
     }
     described.volumes = applications::volumes_of(&tables, application);
     let mounts = applications::services_of(&tables, application).flat_map(|service| service.spec.named_volumes());
@@ -151,11 +153,12 @@ fn describe(release: &Release) -> api::Release {
         origin: release.origin.clone(),
         reason: release.reason.clone(),
         state: release.state.clone(),
+        risks: release.risks.clone(),
     }
 }
 
-fn options(api::RolloutOptions { origin, timeout, no_rollback }: api::RolloutOptions) -> RolloutOptions {
-    RolloutOptions { origin, timeout, no_rollback, ..RolloutOptions::default() }
+fn options(api::RolloutOptions { origin, timeout, no_rollback, accept }: api::RolloutOptions) -> RolloutOptions {
+    RolloutOptions { origin, timeout, no_rollback, accepted: accept, ..RolloutOptions::default() }
 }
 
 /// Returns the image that a deployment would keep for a tag.
@@ -322,12 +325,12 @@ pub(crate) async fn read_deployment(
         based_on: request.based_on,
         force: request.force,
         trust: request.trust,
-        options: options(request.options),
+        options: RolloutOptions { warnings: request.warnings, ..options(request.options) },
         is_preview: request.is_preview,
         generated_secrets: request.generated_secrets,
         follows_compose: request.follows_compose,
         per_replica: request.per_replica,
-        accepts_risks: request.accepts_risks,
+        force_recreate: request.force_recreate,
         values: request.values,
         images,
     })
@@ -397,6 +400,7 @@ fn dry_run(
         questions: dry_run.notes.questions.clone(),
         missing_seeds: dry_run.notes.missing_seeds.clone(),
         risks: dry_run.notes.risks.clone(),
+        rollback_target: None,
     };
     Ok((dry_run, changes))
 }
@@ -424,6 +428,7 @@ pub(super) async fn plan(
             service.stopped_tasks = forecast.stopped;
             service.new_tasks = forecast.started;
             service.problem = forecast.problem;
+            service.pauses = forecast.pauses;
         }
     }
     Ok(Json(changes))
@@ -460,6 +465,7 @@ pub(super) async fn deploy(
         return Ok(Json(api::Changes { is_new: false, ..changes }));
     }
     let outcome = if changes.is_new {
+        deployment.options.warnings.extend(changes.warnings.iter().cloned());
         manager.execute(caller.principal(), Command::Deploy { deployment }).await?
     } else {
         Outcome::Done
@@ -474,17 +480,6 @@ fn created_release(tables: &Tables, outcome: Outcome) -> Option<&Arc<Release>> {
     tables.releases.get(services::created(outcome).parse().ok()?)
 }
 
-/// Returns the sentences about who has access after a rollback. `before` is the state in which it has begun.
-fn access_warnings(before: &Tables, rollback: &Release, request: &api::RollbackRequest) -> Vec<String> {
-    let ReleaseReason::Rollback(number) = rollback.reason else { return Vec::new() };
-    let Some(application) = before.applications.get(rollback.application) else { return Vec::new() };
-    let Some(target) = applications::release(before, application, number) else { return Vec::new() };
-    let policy =
-        if request.restores_access || request.reopens == Some(true) { Policy::Reopen } else { Policy::KeepClosed };
-    let restricted = applications::RestrictedSpec::new(before, application, target.into(), policy);
-    if request.restores_access { restricted.report_restored_access() } else { restricted.report() }
-}
-
 pub(super) async fn roll_back(
     state: State,
     caller: Caller,
@@ -497,33 +492,29 @@ pub(super) async fn roll_back(
     let tables = manager.read().await?;
     let application = find(&tables, &name)?;
     let before = applications::running_spec(&tables, application);
-    let mut options = RolloutOptions {
-        accepts_risks: request.accepts_risks,
-        restores_access: request.restores_access,
-        reopens: request.reopens,
-        ..options(request.options.clone())
-    };
+    let mut options = RolloutOptions { code_only: request.code_only, ..options(request.options) };
     sign(&mut options.origin, &caller);
-    let command = Command::RollBackApplication { name: name.clone(), to: request.to, options };
-    let outcome = manager.execute(caller.principal(), command).await?;
-    let earlier = tables;
-    let tables = manager.read().await?;
-    let removed = || ApiError::conflict(format!("application {name} was removed in the meantime"));
-    let release = created_release(&tables, outcome).ok_or_else(removed)?;
-    let services = differences::compare(&before, &release.spec, query.values());
-    let mut warnings = services::warnings::trust_warnings(&earlier, &tables);
-    warnings.extend(access_warnings(&earlier, release, &request));
-    let paused = applications::git::source_of(&tables, release.application)
-        .map(|_| format!("Pushes are not deployed until you run 'skep git resume -p {name}'."));
-    let notes = Vec::from_iter(paused);
-    Ok(Json(api::Changes {
-        release: release.number,
-        is_new: true,
-        services,
-        warnings,
-        notes,
+    let planned = applications::dry_run_rollback(&tables, caller.principal(), &name, request.to, &options, now())?;
+    let mut changes = api::Changes {
+        services: differences::compare(&before, &planned.spec, query.values()),
+        risks: planned.risks.clone(),
+        rollback_target: planned.reason.rollback_target(),
         ..api::Changes::default()
-    }))
+    };
+    if changes.risks.iter().any(Risk::prevents_release) {
+        return Ok(Json(changes));
+    }
+
+    let command = Command::RollBackApplication { name: name.clone(), to: changes.rollback_target, options };
+    let outcome = manager.execute(caller.principal(), command).await?;
+    let after = manager.read().await?;
+    let removed = || ApiError::conflict(format!("application {name} was removed in the meantime"));
+    let release = created_release(&after, outcome).ok_or_else(removed)?;
+    changes.warnings = services::warnings::trust_warnings(&tables, &after);
+    if applications::git::source_of(&after, release.application).is_some() {
+        changes.notes.push(format!("Pushes are not deployed until you run 'skep git resume -p {name}'."));
+    }
+    Ok(Json(api::Changes { release: release.number, is_new: true, ..changes }))
 }
 
 #[derive(Deserialize)]

@@ -70,6 +70,7 @@ pub(crate) async fn retry(
     Path(name): Path<String>,
     body: JsonBody,
 ) -> Result<(), ApiError> {
-    let api::RetryRequest { branch, accepts_risks } = parse(&body)?;
-    execute(&state, &caller, name, if accepts_risks { GitCommand::Confirm } else { GitCommand::Retry(branch) }).await
+    let api::RetryRequest { branch, accept } = parse(&body)?;
+    let command = if accept.is_empty() { GitCommand::Retry(branch) } else { GitCommand::Confirm(accept) };
+    execute(&state, &caller, name, command).await
 }

@@ -36,7 +36,7 @@ pub fn describe_routes(tables: &Tables) -> api::RouteList {
     let mut list = api::RouteList::default();
     for service in tables.services.iter().filter(|service| !service.removed && !service.spec.routes.is_empty()) {
         let tasks = services::status(service, tables);
-        for route in &service.spec.routes {
+        for route in service.served_routes() {
             list.routes.push(api::RouteStatus {
                 service: Some(service.spec.name.clone()),
                 healthy_tasks: tasks.running_tasks,

@@ -12,12 +12,14 @@ use skep_api_types::image::Image;
 use skep_api_types::service::Service;
 use skep_compose::project::ComposeProject;
 use skep_compose::value_files::ValueFiles;
-use skep_model::project::{Project, ProjectDirectory, VolumeQuestion, directory_volume};
+use skep_dockerfile::ignore::IgnoreRules;
+use skep_model::project::{Project, ProjectDirectory, VolumeQuestion, directory_volume, repository_address};
 
 use super::directories::{FilesKind, Writer, upload_seed};
 use crate::client::Client;
-use crate::file_tree::HashWriter;
-use crate::local_files::{LocalFiles, is_of_checkout};
+use crate::confirmation::read_answer;
+use crate::file_tree::{self, HashWriter};
+use crate::local_files::{LocalFiles, ask_git, is_of_checkout};
 use crate::output::{escape_controls, print_note};
 
 /// The user's answers to the questions about data.
@@ -30,10 +32,6 @@ pub(in crate::commands) struct AnswerArgs {
     /// and the return to an earlier volume
     #[arg(long, conflicts_with = "keep_data")]
     pub(super) new_volumes: bool,
-    /// Do not ask before a service loses a mount or a value, a route loses its protection, a volume's writer gets a second
-    /// replica, or an environment gets a value of the main application
-    #[arg(short, long)]
-    pub(super) yes: bool,
 }
 
 /// Returns a text that identifies a project, and stays the same when its directory is renamed.
@@ -77,9 +75,33 @@ pub(super) fn take_directories(
             Ok(mut entries) => is_checkout || entries.next().is_some(),
             Err(error) => error.kind() != io::ErrorKind::NotFound,
         };
-        directories.push(ProjectDirectory { path: path.clone(), has_files, ..ProjectDirectory::default() });
+        let digest = (is_checkout && dir.is_dir()).then(|| digest(&dir, &project.value_files)).transpose()?;
+        directories.push(ProjectDirectory { path: path.clone(), has_files, digest, ..ProjectDirectory::default() });
     }
     Ok(Project { path: project.dir.display().to_string(), directories, ..Project::default() })
+}
+
+/// Returns the digest of the names and the content of the files in a directory.
+fn digest(dir: &Path, value_files: &ValueFiles) -> anyhow::Result<String> {
+    let mut hash = HashWriter::default();
+    for entry in file_tree::list(dir, Path::new(""), &IgnoreRules::default(), value_files)? {
+        write!(hash, "\0{}\0", entry.name.display())?;
+        io::copy(&mut entry.content()?, &mut hash)?;
+    }
+    Ok(hash.finish())
+}
+
+/// Returns the value of [`Project::repository`] for a directory.
+pub(super) fn repository_marks(dir: &Path) -> BTreeSet<String> {
+    let git = |arguments: &[&str]| ask_git(dir, arguments).unwrap_or_default();
+    let remotes = git(&["config", "--get-regexp", r"^remote\..*\.url$"]);
+    let mut marks =
+        BTreeSet::from_iter(remotes.lines().filter_map(|line| Some(repository_address(line.split_once(' ')?.1))));
+    // A shallow clone, as CI makes it, lacks the first commits.
+    if git(&["rev-parse", "--is-shallow-repository"]) == "false" {
+        marks.extend(git(&["rev-list", "--max-parents=0", "HEAD"]).lines().map(str::to_owned));
+    }
+    marks
 }
 
 /// Uploads the directories that a response asks for, and adds them to the request.
@@ -104,7 +126,7 @@ pub(super) async fn upload_seeds(
     Ok(())
 }
 
-fn is_checkout(dir: &Path) -> bool {
+pub(super) fn is_checkout(dir: &Path) -> bool {
     fs::metadata(dir).is_ok_and(|metadata| is_of_checkout(&metadata))
 }
 
@@ -188,27 +210,4 @@ async fn ask(question: &VolumeQuestion) -> anyhow::Result<Option<String>> {
     };
     let chosen = number.checked_sub(1).and_then(|index| question.predecessors.get(index));
     Ok(Some(chosen.context("cancelled: nothing was deployed")?.source.clone()))
-}
-
-/// Fails unless the user accepts changes that may cost data, or let someone in.
-pub(super) async fn confirm_risks(risks: &[String]) -> anyhow::Result<()> {
-    let text = risks.iter().map(|risk| escape_controls(risk)).collect::<Vec<_>>().join("\n");
-    if !io::stdin().is_terminal() {
-        let remedy =
-            if is_checkout(Path::new(".")) { "run 'skep git retry --yes'" } else { "repeat the command with --yes" };
-        bail!("nothing was deployed. {text}\nIf you mean it, {remedy}.");
-    }
-    print_note(text);
-    let answer = read_answer("Deploy anyway? [y/N]").await?;
-    anyhow::ensure!(matches!(answer.as_str(), "y" | "yes"), "cancelled: nothing was deployed");
-    Ok(())
-}
-
-/// Prints a prompt, and returns the user's next line in lower case.
-async fn read_answer(prompt: &str) -> anyhow::Result<String> {
-    write!(io::stderr(), "{prompt} ")?;
-    // A thread of its own lets Ctrl-C end the command.
-    let (sender, line) = tokio::sync::oneshot::channel();
-    std::thread::spawn(move || drop(sender.send(io::stdin().lines().next())));
-    Ok(line.await?.transpose()?.unwrap_or_default().trim().to_lowercase())
 }

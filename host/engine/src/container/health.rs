@@ -33,6 +33,19 @@ impl HealthStatus {
     }
 }
 
+/// Returns the command of a check without the usual `|| exit 1` at the end of its script. It then fails in the same cases,
+/// but its exit code tells a missing program from a failed check.
+pub(crate) fn with_own_exit_code(command: &[String]) -> Vec<String> {
+    let mut command = command.to_vec();
+    if let [shell, option, script] = &mut command[..]
+        && (shell.as_str(), option.as_str()) == ("/bin/sh", "-c")
+        && let Some(check) = script.trim_end().strip_suffix(" || exit 1")
+    {
+        *script = check.to_owned();
+    }
+    command
+}
+
 /// Tracks the health of one container.
 #[derive(Debug)]
 pub(crate) struct HealthMonitor {

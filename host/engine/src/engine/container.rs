@@ -34,6 +34,8 @@ pub struct HealthCheckResult {
     /// The exit code. 0 means healthy, and -1 means that the check could not run or timed out.
     pub code: i32,
     pub output: String,
+    /// Whether the program of the check is missing or not executable.
+    pub lacks_program: bool,
 }
 
 /// The configuration and state of one container, for `docker inspect`.

@@ -114,14 +114,18 @@ pub(super) async fn read_response(shim: &mut Child) -> io::Result<i32> {
     }
 }
 
+/// Returns the exit code for a program that could not be executed, or `None` if a start has failed for another reason.
+pub(super) fn program_failure(error: &io::Error) -> Option<i32> {
+    let cause = error.get_ref()?;
+    match cause.downcast_ref::<crate::container::program::ProgramError>() {
+        Some(error) => Some(error.code),
+        None => cause.downcast_ref::<RuntimeFailure>()?.code,
+    }
+}
+
 /// Returns the exit code and the message to report for a failed start.
 pub(super) fn start_failure(error: &io::Error) -> (i32, String) {
-    let code =
-        error.get_ref().and_then(|cause| match cause.downcast_ref::<crate::container::program::ProgramError>() {
-            Some(error) => Some(error.code),
-            None => cause.downcast_ref::<RuntimeFailure>()?.code,
-        });
-    (code.unwrap_or(NOT_EXECUTED_EXIT_CODE), with_causes(error))
+    (program_failure(error).unwrap_or(NOT_EXECUTED_EXIT_CODE), with_causes(error))
 }
 
 #[cfg(test)]

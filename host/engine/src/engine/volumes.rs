@@ -303,6 +303,20 @@ impl Volumes {
         }
     }
 
+    /// Mounts and unmounts a volume that is a network share or a directory, to find wrong options before a container
+    /// needs it. Leaves block devices alone, which another host may still use. Blocks.
+    pub fn try_mount(&self, name: &str) -> io::Result<()> {
+        let kind = self.store.get(name).and_then(|volume| volume.options.get("type").cloned());
+        if !matches!(kind.as_deref(), Some("nfs" | "nfs4" | "cifs" | "none" | "bind")) {
+            return Ok(());
+        }
+        self.store.mount(name)?;
+        let started = self.lock_started();
+        let is_used =
+            self.configs_of_running(&started, None).iter().any(|config| volume_names(config).any(|used| used == name));
+        if is_used { Ok(()) } else { self.store.unmount(name) }
+    }
+
     /// Unmounts the volumes of a container, except those that other starting or running containers
     /// use.
     pub(super) fn unmount_for(&self, id: &str, config: &ContainerConfig) {

@@ -1,34 +1,35 @@
-//! The commands that create a release. Each is one transaction.
+//! Turns a deployment into a release, in one transaction.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_model::application::{
-    ApplicationSpec, Fallback, Origin, RELEASES_MAX, ReleaseFailure, ReleaseReason, ReleaseState, Rollout,
-    TIMEOUT_DEFAULT,
+    ApplicationSpec, Fallback, RELEASES_MAX, ReleaseFailure, ReleaseReason, ReleaseState, Rollout, TIMEOUT_DEFAULT,
 };
 use skep_model::owner::{Author, Trust};
+use skep_model::risk::{Risk, RiskKind, RiskState};
+use skep_model::user::Principal;
 use skep_model::{Application, Meta, ObjectKey, Release, ReleaseId, Service, Task, TaskState, Timestamp};
 use skep_tables::Tables;
 
 use super::request::{self, Deployment, Notes, RolloutOptions};
-use super::rollback_access::RestrictedSpec;
 use super::services::{self, Direction};
-use super::{directories, predecessors, probation, risks, sharing, versions};
+use super::{directories, predecessors, probation, sharing, versions};
 use crate::access::ownership::{deployers, ensure_application};
 use crate::access::{self, Rights, owned_images};
 use crate::managed_volumes::rename;
 use crate::outcome::{ControlError, ControlErrorKind};
 use crate::plan::draft::Draft;
 use crate::queries::releases::{release, releases, services_of};
+use crate::risks::{self, Change, Source};
 use crate::services::host_names;
 use crate::services::orchestrator::readiness::{self, Readiness};
-use crate::services::restrictions::{Policy, is_scaled_to_zero};
 
 /// Creates the release `id`, unless the application already runs this spec, or is on its way to it.
 pub(crate) fn deploy(
     draft: &mut Draft<'_>,
     rights: &Rights,
+    principal: Principal,
     id: ReleaseId,
     deployment: &Deployment,
     notes: &mut Notes,
@@ -60,93 +61,136 @@ pub(crate) fn deploy(
         }
     }
     versions::resolve_all(draft, owner, rights.author(), &mut spec, &deployment.secrets, &deployment.configs)?;
+    record_authors(tables, &application, principal, &mut spec);
     let removed = orphans_to_remove(tables, &application, deployment, notes);
     let kept = predecessors::resolve(draft, &application, deployment, &spec, rights.author(), notes)?;
     let mut watched = services::apply(draft, &application, &spec, &removed, Direction::Forward)?;
-    if deployment.trust || (application.trust == Trust::Trusted && deployers(tables, owner).next().is_some()) {
-        replace_confined_tasks(draft, &spec, &mut watched)?;
+    let ends_confinement =
+        deployment.trust || (application.trust == Trust::Trusted && deployers(tables, owner).next().is_some());
+    for name in spec.services.iter().map(|service| &service.spec.name) {
+        let found = draft.tables().services.by_name(name).filter(|service| !service.spec.mode.is_job());
+        let Some(service) = found.cloned() else { continue };
+        let is_forced = deployment.force_recreate && tables.services.contains(service.id);
+        let needs_restart = is_forced || ends_confinement && has_confined_tasks(tables, &service);
+        if needs_restart && !services::gets_new_tasks(draft, &service) {
+            services::restart(draft, &service)?;
+            watched.insert(name.clone());
+        }
     }
+    watched.extend(services::restart_dependents(draft, owner)?);
     services::check_orphans(tables, draft.tables(), &application, &spec)?;
 
     // Give the new volumes their data.
     kept.directories.iter().try_for_each(|(volume, place)| directories::adopt(draft, volume, place))?;
     directories::settle(draft, &application, deployment, notes)?;
     sharing::settle(draft, &application, deployment, &spec, rights.author(), notes)?;
-    if !deployment.accepts_risks {
-        let mut risks = risks::find(tables, draft.tables(), &application, deployment, &spec, notes);
-        // A variable that changes no service had the same value as its default.
-        if !watched.is_empty() {
-            risks.extend(super::values::risks(tables, &application, &spec));
-        }
-        if deployment.follows_compose && deployment.answers_questions {
-            notes.risks = risks;
-        } else {
-            notes.warnings.extend(risks);
-        }
-    }
-    notes.warnings.extend(risks::early_route_moves(tables, &spec));
-    notes.warnings.extend(risks::simultaneous_restarts(tables, draft.tables(), &spec));
+    notes.warnings.extend(sharing::simultaneous_restarts(tables, draft.tables(), &spec));
 
     if deployment.follows_compose {
         host_names::keep(draft, application.id)?;
         host_names::follow_data(draft, application.id, &kept.renamed)?;
     }
-    if rights.author() == Author::Admin {
-        remember_project(draft, &application, &deployment.project.id)?;
+    remember_project(draft, &application, deployment, rights.author())?;
+
+    let running = services::running_spec(tables, &application);
+    let next = services::snapshot(draft.tables(), &application, &[&spec, &running]);
+    notes.risks = find_risks(draft, &application, deployment, &running, &next);
+    if !notes.questions.is_empty() {
+        // The answers decide which data the services get.
+        notes.risks.retain(|risk| risk.kind != RiskKind::LostMount);
     }
 
     // The release copies its fallback from the state before the renames, so these come last.
-    release_changes(draft, id, &application, deployment, &spec, watched)?;
+    let risks = notes.risks.clone();
+    let new = NewRelease { id, spec: next, reason: ReleaseReason::Deployment, services: watched, risks };
+    release_changes(draft, &application, deployment, &spec, new)?;
     kept.renamed.iter().try_for_each(|(old, new)| rename::update_specs(draft, old, new))
 }
 
-fn remember_project(draft: &mut Draft<'_>, application: &Application, id: &str) -> Result<(), ControlError> {
-    match draft.tables().applications.get(application.id) {
-        Some(changed) if !id.is_empty() && changed.project_id != id => {
-            draft.put(Application { project_id: id.to_owned(), ..Application::clone(changed) })
-        }
-        Some(_) | None => Ok(()),
+/// Sets [`skep_model::ServiceSpec::chosen_by`]. Unchanged code keeps its authors, unless one of them was removed: whoever
+/// deploys it again then answers for it.
+fn record_authors(tables: &Tables, application: &Application, principal: Principal, spec: &mut ApplicationSpec) {
+    for service in &mut spec.services {
+        let old = tables.service_of(application.owner(), &service.spec.name).map(|old| &old.spec);
+        service.spec.chosen_by = match old.filter(|old| service.spec.has_code_of(old)) {
+            Some(old) if !risks::is_from_removed_user(tables, old) => old.chosen_by.clone(),
+            Some(_) | None => principal.user().into_iter().chain(service.built_by).collect(),
+        };
     }
 }
 
-/// Creates the release `id` if the application needs one. `watched` are the services that `draft` has changed.
+/// Returns the risks of a deployment, with the user's answers.
+fn find_risks(
+    draft: &Draft<'_>,
+    application: &Application,
+    deployment: &Deployment,
+    running: &ApplicationSpec,
+    next: &ApplicationSpec,
+) -> Vec<Risk> {
+    let source =
+        Source::Files { project: &deployment.project, answered: &deployment.answers.keys().cloned().collect() };
+    let change = Change { before: draft.base(), after: draft.tables(), application, running, next, source };
+    let mut found = risks::find(&change);
+    risks::accept(&mut found, &deployment.options.accepted);
+    if !deployment.follows_compose || !deployment.answers_questions {
+        found.iter_mut().filter(|risk| risk.state == RiskState::Open).for_each(|risk| risk.state = RiskState::Reported);
+    }
+    found
+}
+
+/// Stores what the next deployment needs to compare its project with this one.
+fn remember_project(
+    draft: &mut Draft<'_>,
+    application: &Application,
+    deployment: &Deployment,
+    author: Author,
+) -> Result<(), ControlError> {
+    let Some(before) = draft.tables().applications.get(application.id) else { return Ok(()) };
+    let project = &deployment.project;
+    let mut changed = Application::clone(before);
+    if author == Author::Admin && !project.id.is_empty() {
+        changed.project_id.clone_from(&project.id);
+    }
+    if !project.repository.is_empty() && changed.repositories.is_disjoint(&project.repository) {
+        changed.repositories.clear();
+    }
+    changed.repositories.extend(project.repository.iter().cloned());
+    let digests = project.directories.iter().filter_map(|found| Some((found.path.clone(), found.digest.clone()?)));
+    changed.directory_digests.extend(digests);
+    if changed == **before { Ok(()) } else { draft.put(changed) }
+}
+
+/// Creates the release `new` if the application needs one. `spec` has the services that the user has selected.
 fn release_changes(
     draft: &mut Draft<'_>,
-    id: ReleaseId,
     application: &Application,
     deployment: &Deployment,
     spec: &ApplicationSpec,
-    mut watched: BTreeSet<String>,
+    mut new: NewRelease,
 ) -> Result<(), ControlError> {
     let tables = draft.base();
+    let current = release(tables, application, application.current);
+    let repeats_jobs = take_undone_jobs(draft, application, spec)?;
+    let is_released = !repeats_jobs && current.is_some_and(|current| current.spec.services == new.spec.services);
+    let state = current.map(|current| &current.state);
+    if is_released && state == Some(&ReleaseState::Deploying) && !deployment.force && !deployment.force_recreate {
+        // The user only wants to watch. The services may differ, because the rollout has deferred some changes.
+        *draft = Draft::new(tables, draft.now());
+        return Ok(());
+    }
+
     // Decide which services the rollout waits for. A problem of an unchanged service must not block the update
     // of another one. It only counts if the application has not worked yet, or if nothing else is to be done.
-    let current = release(tables, application, application.current);
-    let known: Vec<&ApplicationSpec> = std::iter::once(spec).chain(current.map(|found| &*found.spec)).collect();
-    let snapshot = services::snapshot(draft.tables(), application, &known);
-    let repeats_jobs = take_undone_jobs(draft, application, spec)?;
-    let version = match current {
-        Some(current) if !repeats_jobs && watched.is_empty() && current.spec.services == snapshot.services => {
-            Version::Same
-        }
-        Some(_) | None => Version::New,
-    };
+    let watched = &mut new.services;
+    let version = if is_released && watched.is_empty() { Version::Same } else { Version::New };
     let names = spec.services.iter().map(|service| &service.spec.name);
-    match (version, current.map(|current| &current.state)) {
-        (Version::Same, Some(ReleaseState::Deploying)) if !deployment.force => return Ok(()),
-        (Version::Same, Some(ReleaseState::Succeeded)) => {
-            restart_stalled(draft, spec, version, &mut watched)?;
-            if watched.is_empty() {
-                watched.extend(names.filter(|name| !is_up(tables, name, draft.now())).cloned());
-            }
-            if watched.is_empty() {
-                return Ok(());
-            }
-        }
-        (Version::New, Some(ReleaseState::Succeeded)) => restart_stalled(draft, spec, version, &mut watched)?,
-        (_, _) => {
-            restart_stalled(draft, spec, version, &mut watched)?;
-            watched.extend(names.cloned());
+    restart_stalled(draft, spec, version, watched)?;
+    if state != Some(&ReleaseState::Succeeded) {
+        watched.extend(names.cloned());
+    } else if version == Version::Same && watched.is_empty() {
+        watched.extend(names.filter(|name| !is_up(tables, name, draft.now())).cloned());
+        if watched.is_empty() {
+            return Ok(());
         }
     }
 
@@ -157,7 +201,6 @@ fn release_changes(
             check_no_interrupted_job(draft, application)?;
         }
     }
-    let new = NewRelease { id, spec: snapshot, reason: ReleaseReason::Deployment, services: watched };
     start_release(draft, application, new, &deployment.options)
 }
 
@@ -203,28 +246,11 @@ fn orphans_to_remove(
     Vec::new()
 }
 
-/// Restarts the services of a trusted application whose tasks are still confined. That ends whatever a deployer
-/// has started in them. Adds the services to `changed`.
-fn replace_confined_tasks(
-    draft: &mut Draft<'_>,
-    spec: &ApplicationSpec,
-    changed: &mut BTreeSet<String>,
-) -> Result<(), ControlError> {
-    for name in spec.services.iter().map(|service| &service.spec.name) {
-        let Some(service) = draft.tables().services.by_name(name).cloned() else { continue };
-        let is_confined =
-            |task: &Arc<Task>| task.is_runnable() && task.is_confined && task.spec == service.spec.task_template;
-        if service.spec.author == Author::Admin
-            && !service.spec.mode.is_job()
-            && draft.tables().tasks_of_service(service.id).any(is_confined)
-        {
-            let mut spec = service.spec.clone();
-            Arc::make_mut(&mut spec.task_template).force_update = spec.task_template.force_update.wrapping_add(1);
-            services::update(draft, &service, spec)?;
-            changed.insert(name.clone());
-        }
-    }
-    Ok(())
+/// Returns whether an admin's service has tasks that are still confined. A deployer may have started anything in them.
+fn has_confined_tasks(tables: &Tables, service: &Service) -> bool {
+    let is_confined =
+        |task: &Arc<Task>| task.is_runnable() && task.is_confined && task.spec == service.spec.task_template;
+    service.spec.author == Author::Admin && tables.tasks_of_service(service.id).any(is_confined)
 }
 
 /// Fails if the changes would end a job that a cancelled release has left running. Half a migration cannot be repeated.
@@ -243,7 +269,7 @@ fn check_no_interrupted_job(draft: &Draft<'_>, application: &Application) -> Res
             let message = format!(
                 "job {name} of an earlier release still runs: wait until it has ended, or interrupt it with 'skep stop {name}'"
             );
-            return Err(ControlError::new(ControlErrorKind::Conflict, message));
+            return Err(ControlError::new(ControlErrorKind::Unavailable, message));
         }
     }
     Ok(())
@@ -257,7 +283,7 @@ fn check_no_newer_release(tables: &Tables, application: &Application, based_on: 
     let number = newer.number;
     let name = &application.name;
     let message = format!("{user} has deployed release {number} of {name} in the meantime: check 'skep plan'");
-    Err(ControlError::new(ControlErrorKind::Conflict, message))
+    Err(ControlError::new(ControlErrorKind::Unavailable, message))
 }
 
 fn readiness_of(tables: &Tables, service: &Arc<Service>, now: Timestamp) -> Readiness {
@@ -290,12 +316,10 @@ fn restart_stalled(
             true => !changed.contains(name) && (version == Version::New || was_stopped || has_failed),
             false => has_failed,
         };
-        if needs_update {
-            let mut spec = service.spec.clone();
-            if !spec.mode.is_job() {
-                Arc::make_mut(&mut spec.task_template).force_update = spec.task_template.force_update.wrapping_add(1);
-            }
-            services::update(draft, &service, spec)?;
+        if needs_update && service.spec.mode.is_job() {
+            services::update(draft, &service, service.spec.clone())?;
+        } else if needs_update {
+            services::restart(draft, &service)?;
         }
         if needs_update || was_stopped {
             changed.insert(name.clone());
@@ -313,100 +337,7 @@ pub(super) fn check_no_rollout(tables: &Tables, application: &Application, advic
     let name = &application.name;
     let message =
         format!("another deployment is in progress: {user} is deploying release {number} of {name}; {advice}");
-    Err(ControlError::new(ControlErrorKind::Conflict, message))
-}
-
-/// Creates the release `id` as a copy of release `to`. For the default,
-/// see [`previous_good`]. A rollback replaces any unfinished release.
-pub(crate) fn roll_back(
-    draft: &mut Draft<'_>,
-    id: ReleaseId,
-    name: &str,
-    to: Option<u64>,
-    options: &RolloutOptions,
-) -> Result<(), ControlError> {
-    let tables = draft.base();
-    let application = tables.applications.by_name(name).ok_or_else(|| ControlError::not_found("application", name))?;
-    let all = releases(tables, application);
-    let target = match to {
-        Some(number) => release(tables, application, number),
-        None => previous_good(&all, application.current),
-    };
-    let Some(target) = target else {
-        let missing = to.map_or_else(|| "earlier successful release".to_owned(), |number| format!("release {number}"));
-        return Err(ControlError::invalid(format!(
-            "application {name} has no {missing}: see 'skep releases -p {name}'"
-        )));
-    };
-    let services = if options.restores_access {
-        return_to(draft, application, &target.spec)?
-    } else {
-        let policy = if options.reopens == Some(true) { Policy::Reopen } else { Policy::KeepClosed };
-        let restricted = RestrictedSpec::new(tables, application, target.into(), policy);
-        if let Some(question) = restricted.question().filter(|_| options.reopens.is_none()) {
-            return Err(ControlError::invalid(format!("nothing was changed, because {question}")));
-        }
-        restricted.check(tables, application).map_err(ControlError::invalid)?;
-        if !options.accepts_risks {
-            restricted.check_online(options.reopens).map_err(ControlError::invalid)?;
-        }
-        return_to(draft, application, &restricted.spec)?
-    };
-    if !options.accepts_risks {
-        risks::check_rollback(tables, application, target)?;
-    }
-    let spec = services::snapshot(draft.tables(), application, &[&target.spec]);
-    let new = NewRelease { id, spec, reason: ReleaseReason::Rollback(target.number), services };
-    let origin = Origin { user: options.origin.user.clone(), ..target.origin.clone() };
-    start_release(draft, application, new, &RolloutOptions { origin, ..options.clone() })
-}
-
-/// Returns the last successful release before the one that runs. A rollback counts as the release that it
-/// has restored, so each further rollback goes further back, and never to a release that one has left.
-fn previous_good<'a>(all: &[&'a Arc<Release>], current: u64) -> Option<&'a Arc<Release>> {
-    let find = |number: u64| all.iter().copied().find(|release| release.number == number);
-    let mut original = current;
-    while let Some(rollback @ Release { reason: ReleaseReason::Rollback(to), .. }) = find(original).map(AsRef::as_ref) {
-        // The user repeats a command that has not ended.
-        if rollback.state == ReleaseState::Deploying {
-            return find(*to);
-        }
-        original = *to;
-    }
-    let was_left = |number: u64| {
-        let mut rollbacks = all.iter().filter(|release| !matches!(release.state, ReleaseState::Failed(_)));
-        rollbacks.any(
-            |release| matches!(release.reason, ReleaseReason::Rollback(to) if to < number && number < release.number),
-        )
-    };
-    // A release that has only repeated the migrations after a restore has a twin, to which a return would change nothing.
-    let is_twin = |release: &Release| {
-        find(original).is_some_and(|running| {
-            running.state == ReleaseState::Succeeded && running.spec.services == release.spec.services
-        })
-    };
-    let mut earlier = all.iter().copied().filter(|release| release.number < original && !is_twin(release));
-    earlier.rfind(|release| release.state == ReleaseState::Succeeded && !was_left(release.number))
-}
-
-/// Changes the services back to an earlier spec. Returns the names of the services that must become ready.
-pub(super) fn return_to(
-    draft: &mut Draft<'_>,
-    application: &Application,
-    spec: &ApplicationSpec,
-) -> Result<BTreeSet<String>, ControlError> {
-    let current = release(draft.tables(), application, application.current);
-    let removed = current.iter().flat_map(|current| &current.spec.services).map(|service| service.spec.name.clone());
-    let removed: Vec<String> = removed.collect();
-    let mut changed = services::apply(draft, application, spec, &removed, Direction::Back)?;
-    services::stop_unfinished_jobs(draft, application)?;
-    // A service may be returning by itself, because its failure action is `rollback`.
-    let is_updating =
-        |service: &&Arc<Service>| service.update_status.as_ref().is_some_and(|status| status.state.is_in_progress());
-    changed
-        .extend(services_of(draft.tables(), application).filter(is_updating).map(|service| service.spec.name.clone()));
-    changed.retain(|name| spec.service(name).is_some_and(|service| !service.spec.mode.is_job()));
-    Ok(changed)
+    Err(ControlError::new(ControlErrorKind::Unavailable, message))
 }
 
 /// The parts of a release that depend on the command.
@@ -416,6 +347,7 @@ pub(super) struct NewRelease {
     pub(super) reason: ReleaseReason,
     /// See [`Rollout::services`].
     pub(super) services: BTreeSet<String>,
+    pub(super) risks: Vec<Risk>,
 }
 
 /// Stores a release whose services `draft` has already changed, and starts its rollout. `application` is the
@@ -423,7 +355,7 @@ pub(super) struct NewRelease {
 pub(super) fn start_release(
     draft: &mut Draft<'_>,
     application: &Application,
-    NewRelease { id, spec, reason, mut services }: NewRelease,
+    NewRelease { id, spec, reason, mut services, risks }: NewRelease,
     options: &RolloutOptions,
 ) -> Result<(), ControlError> {
     let before = draft.base();
@@ -433,13 +365,9 @@ pub(super) fn start_release(
     }
     let number = earlier.last().map_or(1, |newest| newest.number + 1);
     services.retain(|name| spec.service(name).is_some());
-    let mut fallback = match reason {
-        ReleaseReason::Rollback(_) => None,
-        ReleaseReason::Deployment | ReleaseReason::SecretRotation(_) => {
-            fail_doubtful_release(draft, application, &services)?
-        }
-    }
-    .or_else(|| fallback(before, application, draft.now()));
+    let target = reason.rollback_target();
+    let further_back = if target.is_none() { fail_doubtful_release(draft, application, &services)? } else { None };
+    let mut fallback = further_back.or_else(|| fallback(before, application, draft.now()));
     if let Some(fallback) = &mut fallback {
         let stopped = services_of(before, application).filter(|service| service.stopped && !service.spec.mode.is_job());
         fallback.stopped.extend(stopped.map(|service| service.spec.name.clone()));
@@ -450,9 +378,9 @@ pub(super) fn start_release(
         services,
         fallback: fallback.filter(|_| !options.no_rollback),
         undoes: None,
+        has_deadline: options.timeout.is_some(),
+        deferred: None,
     };
-    // The user may repeat the rollback with other options.
-    let target = if let ReleaseReason::Rollback(target) = reason { Some(target) } else { None };
     draft.create(Release {
         id,
         meta: Meta::default(),
@@ -463,6 +391,8 @@ pub(super) fn start_release(
         reason,
         state: ReleaseState::Deploying,
         original_meta: None,
+        risks,
+        warnings: options.warnings.clone(),
     })?;
     let needed = rollout.fallback.as_ref().map(|fallback| fallback.release);
     // The deployment may have changed the application's trust and grants.
@@ -472,39 +402,18 @@ pub(super) fn start_release(
         rollout: Some(rollout),
         removal: None,
         unavailable_services: BTreeSet::new(),
-        last_successful_state: last_successful_state(before, application),
         ..changed.clone()
     })?;
 
     let last_good = earlier.iter().rfind(|release| release.state == ReleaseState::Succeeded).map(|good| good.number);
-    // Once the services are removed, only this release says who has access after a rollback.
-    let last_success = earlier.iter().rfind(|release| release.has_ever_succeeded()).map(|release| release.number);
+    // The target stays, so that the user can repeat a rollback in the other way.
     let old = &earlier[..earlier.len().saturating_sub(RELEASES_MAX - 1)];
-    for release in
-        old.iter().filter(|release| ![last_good, last_success, needed, target].contains(&Some(release.number)))
-    {
+    for release in old.iter().filter(|release| ![last_good, needed, target].contains(&Some(release.number))) {
         draft.delete(ObjectKey::Release(release.id))?;
         versions::delete_unused(draft, application.owner(), &release.spec);
         owned_images::forget(draft, application.id, &release.spec)?;
     }
     Ok(())
-}
-
-/// Returns the value of [`Application::last_successful_state`] for the time after the current release.
-fn last_successful_state(tables: &Tables, application: &Application) -> Option<Arc<ApplicationSpec>> {
-    match release(tables, application, application.current) {
-        Some(current) if current.has_ever_succeeded() => {
-            let mut state = services::snapshot(tables, application, &[&current.spec]);
-            // A snapshot does not show that an autoscaled service was scaled to 0.
-            for service in &mut state.services {
-                if let Some(running) = tables.services.by_name(&service.spec.name) {
-                    service.spec.mode = running.spec.mode;
-                }
-            }
-            (!state.services.is_empty()).then(|| Arc::new(state))
-        }
-        _ => application.last_successful_state.clone(),
-    }
 }
 
 /// Fails the current release if it is on probation and does not work, so that a failed hotfix goes further back. Returns
@@ -534,36 +443,28 @@ fn fail_doubtful_release(
     Ok(on_probation.fallback.clone())
 }
 
-/// Returns the last state of an application that is known to have worked.
+/// Returns the state of an application before a new release, unless it has never worked.
 fn fallback(tables: &Tables, application: &Application, now: Timestamp) -> Option<Fallback> {
-    if let Some(inherited) = application.rollout.as_ref().and_then(|rollout| rollout.fallback.clone()) {
+    if let Some(inherited) = application.rollout.as_ref().and_then(|it| probation::fallback_of(tables, application, it))
+    {
         return Some(inherited);
     }
     // After `docker stack rm`, there is nothing to keep running.
     services_of(tables, application).next()?;
-    let is_good = |release: &&Arc<Release>| release.state == ReleaseState::Succeeded;
-    let good = releases(tables, application).into_iter().rfind(is_good)?;
-    if good.number != application.current {
-        return Some(Fallback {
-            release: good.number,
-            spec: good.spec.clone(),
-            failing: BTreeSet::new(),
-            stopped: BTreeSet::new(),
-        });
-    }
+    releases(tables, application).into_iter().find(|release| release.has_ever_succeeded())?;
 
-    // A deployment ends a manual scale to 0. Until it has succeeded, `RestrictedSpec` keeps such a service closed.
-    let mut spec = services::snapshot(tables, application, &[&good.spec]);
-    for halted in spec.services.iter_mut().filter(|service| is_scaled_to_zero(&service.spec)) {
-        if let Some(released) = good.spec.service(&halted.spec.name) {
-            halted.spec.mode = released.spec.mode;
+    // A snapshot does not show that an autoscaled service was scaled to 0.
+    let mut spec = services::running_spec(tables, application);
+    for service in &mut spec.services {
+        if let Some(halted) = tables.services.by_name(&service.spec.name).filter(|it| it.spec.is_scaled_to_zero()) {
+            service.spec.mode = halted.spec.mode;
         }
     }
-    let spec = Arc::new(spec);
     Some(Fallback {
-        release: good.number,
-        spec,
+        release: application.current,
+        spec: Arc::new(spec),
         failing: probation::failing_services(tables, application, now),
         stopped: BTreeSet::new(),
+        jobs: BTreeSet::new(),
     })
 }

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use skep_model::application::ApplicationSpec;
 use skep_model::user::Principal;
-use skep_model::{Application, ReleaseId, Timestamp};
+use skep_model::{Application, Release, ReleaseId, Timestamp};
 use skep_tables::{Tables, Transaction};
 
 use super::deployment::deploy;
-use super::request::{Deployment, Notes};
-use super::services;
+use super::request::{Deployment, Notes, RolloutOptions};
+use super::{rollback, services};
 use crate::access::Rights;
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
@@ -57,6 +57,21 @@ pub fn dry_run(
     })
 }
 
+/// Checks a rollback as the leader would, and returns the release that it would create, with its risks.
+pub fn dry_run_rollback(
+    tables: &Tables,
+    principal: Principal,
+    name: &str,
+    to: Option<u64>,
+    options: &RolloutOptions,
+    now: Timestamp,
+) -> Result<Arc<Release>, ControlError> {
+    let rights = Rights::of(tables, principal, now)?;
+    let mut draft = Draft::new(tables, now);
+    let release = rollback::roll_back(&mut draft, ReleaseId::random(), name, to, options)?;
+    routes::check(tables, &rights.finish(draft)?).map(|()| release)
+}
+
 /// Returns the transaction that carries out a deployment.
 pub(crate) fn transaction_for(
     tables: &Tables,
@@ -67,7 +82,7 @@ pub(crate) fn transaction_for(
     let rights = Rights::of(tables, principal, now)?;
     let mut draft = Draft::new(tables, now);
     let mut notes = Notes::default();
-    deploy(&mut draft, &rights, ReleaseId::random(), deployment, &mut notes)?;
+    deploy(&mut draft, &rights, principal, ReleaseId::random(), deployment, &mut notes)?;
     let transaction = rights.finish(draft)?;
     routes::check(tables, &transaction)?;
     Ok((transaction, notes))

@@ -231,7 +231,12 @@ fn judge(
         before.failed.count,
         before.count()
     );
-    Some(FailingRequests { service: name.clone(), cause, is_clear: clear.is_some() })
+    Some(FailingRequests {
+        service: name.clone(),
+        cause,
+        is_clear: clear.is_some(),
+        is_outage: recent.served.count == 0,
+    })
 }
 
 /// Returns all requests before a release, or the last ones if more of these have failed.

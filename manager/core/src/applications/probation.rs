@@ -4,48 +4,93 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_model::application::{ApplicationSpec, Fallback, PROBATION_PERIOD, Probation};
+use skep_model::application::{ApplicationSpec, Fallback, PROBATION_PERIOD, Probation, Rollout};
 use skep_model::condition::ConditionKind;
-use skep_model::task::Slot;
+use skep_model::task::{RestartCondition, Slot};
 use skep_model::{Application, NodeState, Service, Task, TaskState, Timestamp};
 use skep_tables::Tables;
 
 use super::failing_requests::reachable_services;
 use super::services;
-use crate::queries::releases::release;
+use crate::queries::releases::{release, services_of};
+use crate::routes;
+use crate::services::orchestrator::CRASHES_MAX;
+use crate::services::orchestrator::readiness::{self, Readiness};
 use crate::services::orchestrator::verdict::Fault;
-use crate::services::orchestrator::{CRASHES_MAX, readiness};
 
-/// Two crashes suffice if both tasks ran for this long, because a third may not fit into the period.
+/// A task that has run for this long has been of use, even if it has crashed in the end.
 const LONG_RUN: Duration = Duration::from_secs(60);
 
-/// Returns the service that fails a release, with the complete cause.
+/// Returns the service that fails a release, with the complete cause. Also returns the names of all services that fail,
+/// each with whether it serves any request.
 pub(super) fn find_fault(
     tables: &Tables,
     application: &Application,
     probation: &Probation,
     now: Timestamp,
-) -> Option<Fault> {
+) -> Option<(Fault, BTreeMap<String, bool>)> {
     // The earlier release would fail in the same way.
-    if uses_unusable_disk(tables, application) {
+    if has_sick_node(tables, application) {
         return None;
     }
-    find_crash(tables, application, probation, now).or_else(|| {
-        let failing = probation
-            .failing_requests
-            .as_ref()
-            .filter(|failing| failing.is_clear && probation.release == application.current)?;
-        let service = tables.service_of(application.owner(), &failing.service)?.clone();
-        Some(Fault { service, detail: failing.cause.clone(), task: None })
-    })
+
+    let changed = probation.services.iter().filter_map(|name| tables.service_of(application.owner(), name));
+    let mut crashes = Vec::from_iter(changed.filter_map(|service| crashes_of(tables, service, probation, now)));
+    crashes.retain(|found| has_released_version(tables, application, probation, &found.fault.service));
+    if let Some(index) = crashes.iter().position(|found| found.fails_release) {
+        // Services with the same image often crash together, but not at the same moment.
+        let recent = crashes.iter().filter(|found| found.fails_release || now.since(found.last_at) < LONG_RUN);
+        let failing = recent.map(|found| (found.fault.service.spec.name.clone(), found.serves)).collect();
+        return Some((crashes.swap_remove(index).fault, failing));
+    }
+
+    let requests = probation.failing_requests.as_ref();
+    let requests = requests.filter(|requests| requests.is_clear && probation.release == application.current)?;
+    let service = tables.service_of(application.owner(), &requests.service)?.clone();
+    let fault = Fault { service, detail: requests.cause.clone(), task: None };
+    Some((fault, [(requests.service.clone(), !requests.is_outage)].into()))
 }
 
-/// Returns whether a task in or around an application is on a node whose disk is full or broken.
-fn uses_unusable_disk(tables: &Tables, application: &Application) -> bool {
+/// Returns whether a node that runs a task in or around an application, or its proxy, has a condition that makes
+/// programs or requests fail.
+fn has_sick_node(tables: &Tables, application: &Application) -> bool {
+    let conditions = |node| tables.nodes.get(node).into_iter().flat_map(|node| node.description.conditions.keys());
+    let harms_tasks = |kind: &ConditionKind| match kind {
+        ConditionKind::DiskHangs
+        | ConditionKind::DiskErrors
+        | ConditionKind::DiskFull
+        | ConditionKind::Tunnels
+        | ConditionKind::Memory
+        | ConditionKind::Dns
+        | ConditionKind::Eviction => true,
+        ConditionKind::Proxy | ConditionKind::DiskFilling | ConditionKind::Clock => false,
+    };
     let tasks = reachable_services(tables, application.owner()).flat_map(|service| tables.tasks_of_service(service.id));
-    let nodes = tasks.filter(|task| task.is_runnable()).filter_map(|task| tables.nodes.get(task.node_id?));
-    let mut conditions = nodes.flat_map(|node| node.description.conditions.keys());
-    conditions.any(|&kind| kind.is_disk_fault() || kind == ConditionKind::DiskFull)
+    let mut of_tasks = tasks.filter(|task| task.is_runnable()).filter_map(|task| task.node_id).flat_map(conditions);
+
+    // The proxy of a node that is cut off fails all its requests.
+    let is_up = |&node: &_| tables.nodes.get(node).is_some_and(|node| node.status.state == NodeState::Ready);
+    let mut of_proxies = routes::proxies(tables).map(|proxy| proxy.node).filter(is_up).flat_map(conditions);
+    let has_routes = services_of(tables, application).any(|service| !service.spec.routes.is_empty());
+    of_tasks.any(harms_tasks) || has_routes && of_proxies.any(|&kind| kind == ConditionKind::Tunnels)
+}
+
+/// Returns the fallback of a rollout, with the jobs that have completed in it. A service that runs once counts as a job.
+pub(super) fn fallback_of(tables: &Tables, application: &Application, rollout: &Rollout) -> Option<Fallback> {
+    let mut fallback = rollout.fallback.clone()?;
+    for service in services_of(tables, application).filter(|service| service.spec.schedule.is_none()) {
+        let policy = service.spec.task_template.restart_policy.as_ref();
+        let runs_once = service.spec.mode.is_job() || policy.is_some_and(|it| it.condition != RestartCondition::Any);
+        let has_completed = tables.tasks_of_service(service.id).any(|task| {
+            task.status.state == TaskState::Complete && task.meta.spec_version > application.meta.spec_version
+        });
+        if application.undone_jobs.contains(&service.id) {
+            fallback.jobs.remove(&service.spec.name);
+        } else if runs_once && has_completed {
+            fallback.jobs.insert(service.spec.name.clone());
+        }
+    }
+    Some(fallback)
 }
 
 /// Returns the reason why a release that is still on probation is no state to return to. `changed` are the services that
@@ -66,10 +111,15 @@ pub(super) fn doubt(
     Some(format!("service {} was crashing when the next release began", crashing.spec.name))
 }
 
-/// Returns the names of the services in and around an application that crash or are unavailable, although their
-/// dependencies run.
+/// Returns the names of the services in and around an application that have failed, crash or are unavailable.
 pub(super) fn failing_services(tables: &Tables, application: &Application, now: Timestamp) -> BTreeSet<String> {
-    let failing = reachable_services(tables, application.owner()).filter(|service| is_crashing(tables, service, now));
+    let has_failed = |service: &Arc<Service>| {
+        !service.spec.mode.is_job()
+            && tables.tasks_of_service(service.id).all(|task| task.status.state != TaskState::Running)
+            && readiness::assess(tables, service, now, 0).readiness == Readiness::Failed
+    };
+    let failing = reachable_services(tables, application.owner())
+        .filter(|service| is_crashing(tables, service, now) || has_failed(service));
     failing.map(|service| service.spec.name.clone()).chain(application.unavailable_services.clone()).collect()
 }
 
@@ -91,14 +141,17 @@ fn is_crashing(tables: &Tables, service: &Arc<Service>, now: Timestamp) -> bool 
     !service.spec.mode.is_job() && !has_recovered && (crashes >= 2 || crashes == 1 && progress.has_given_up)
 }
 
-/// Returns a service that the release has changed, and that keeps crashing or stays down after a crash.
-fn find_crash(tables: &Tables, application: &Application, probation: &Probation, now: Timestamp) -> Option<Fault> {
-    let changed = probation.services.iter().filter_map(|name| tables.service_of(application.owner(), name));
-    let mut crashes = changed.filter_map(|service| crash_of(tables, service, probation, now));
-    crashes.find(|crash| has_released_version(tables, application, probation, &crash.service))
+/// The crashes of a service during a probation.
+struct Crashes {
+    fault: Fault,
+    last_at: Timestamp,
+    /// Whether the service keeps crashing, or stays down.
+    fails_release: bool,
+    /// Whether it is of use in spite of them.
+    serves: bool,
 }
 
-fn crash_of(tables: &Tables, service: &Arc<Service>, probation: &Probation, now: Timestamp) -> Option<Fault> {
+fn crashes_of(tables: &Tables, service: &Arc<Service>, probation: &Probation, now: Timestamp) -> Option<Crashes> {
     let period = probation.started_at..=probation.started_at.plus(PROBATION_PERIOD);
     // Exit code 0 is no crash: many queue workers exit after a while on purpose, and rely on their restart.
     let has_crashed =
@@ -116,18 +169,24 @@ fn crash_of(tables: &Tables, service: &Arc<Service>, probation: &Probation, now:
         }
     }
 
+    let has_other_replica = tables
+        .tasks_of_service(service.id)
+        .any(|task| task.status.state == TaskState::Running && !slots.contains_key(&task.slot));
     let crashes = slots.into_values().max_by_key(Vec::len)?;
     let task = Arc::clone(crashes.last()?);
-    let ran_long =
-        |task: &&Arc<Task>| task.running_since.is_some_and(|since| task.meta.updated_at.since(since) >= LONG_RUN);
-    let verdict = match crashes.len() {
-        CRASHES_MAX.. => "keeps crashing",
-        2 if crashes.iter().all(ran_long) => "keeps crashing",
-        _ if progress.has_given_up => "has crashed, and is not restarted",
-        _ => return None,
-    };
+    let run_long =
+        crashes.iter().all(|task| task.running_since.is_some_and(|at| task.meta.updated_at.since(at) >= LONG_RUN));
+
+    // Do not wait for a third crash while nothing serves, or if it may not fit into the period.
+    let keeps_crashing = crashes.len() >= if run_long || !has_other_replica { 2 } else { CRASHES_MAX };
+    let verdict = if keeps_crashing { "keeps crashing" } else { "has crashed, and is not restarted" };
     let cause = format!("service {} {verdict}: {}", service.spec.name, task.status.error);
-    Some(Fault { service: service.clone(), detail: cause, task: Some(task) })
+    Some(Crashes {
+        last_at: task.meta.updated_at,
+        fault: Fault { service: service.clone(), detail: cause, task: Some(task) },
+        fails_release: keeps_crashing || progress.has_given_up,
+        serves: has_other_replica || run_long && !progress.has_given_up,
+    })
 }
 
 /// Returns the time since which all dependencies of a service have been running, or `None` if one is down.
@@ -157,23 +216,4 @@ fn has_released_version(tables: &Tables, application: &Application, probation: &
     let template = |spec: &ApplicationSpec| Some(spec.service(&service.spec.name)?.spec.task_template.clone());
     let released = release(tables, application, probation.release).and_then(|release| template(&release.spec));
     released == template(&services::snapshot(tables, application, &[]))
-}
-
-/// Returns the state to restore after a crash. If a later release has changed other services, they stay as
-/// they are, and only the crashing service returns to its earlier version.
-pub(super) fn state_to_restore(
-    tables: &Tables,
-    application: &Application,
-    probation: &Probation,
-    fault: &Fault,
-) -> Option<Fallback> {
-    let fallback = probation.fallback.as_ref()?;
-    if application.current == probation.release {
-        return Some(fallback.clone());
-    }
-    let earlier = fallback.spec.service(&fault.service.spec.name)?;
-    let current = release(tables, application, application.current)?;
-    let mut spec = services::snapshot(tables, application, &[&current.spec]);
-    spec.services.iter_mut().find(|service| service.spec.name == earlier.spec.name)?.clone_from(earlier);
-    Some(Fallback { release: application.current, spec: Arc::new(spec), ..fallback.clone() })
 }

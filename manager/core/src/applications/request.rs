@@ -7,6 +7,7 @@ use skep_model::application::{ApplicationService, ApplicationSpec, Origin};
 use skep_model::container::{Mount, MountKind};
 use skep_model::owner::Author;
 use skep_model::project::{Project, UsedValues, VolumeQuestion};
+use skep_model::risk::{Risk, RiskId};
 use skep_model::service::{UpdateConfig, UpdateOrder};
 use skep_model::units::Nanos;
 use skep_model::{
@@ -42,7 +43,7 @@ pub struct Deployment {
     /// The node on which an admin has read the Compose files, if any.
     pub host_node: Option<NodeId>,
     pub project: Project,
-    /// Whether the client can answer [`Notes::questions`]. Otherwise they are warnings.
+    /// Whether the client can answer [`Notes::questions`] and [`Notes::risks`]. Otherwise they are warnings.
     pub answers_questions: bool,
     /// The source of the predecessor that each new volume continues with, or `None` if it starts without one.
     pub answers: BTreeMap<String, Option<String>>,
@@ -68,9 +69,9 @@ pub struct Deployment {
     /// The value of `x-per-replica`, by the name of each volume that has this key.
     #[added]
     pub per_replica: BTreeMap<String, bool>,
-    /// Whether the user has accepted the [`Notes::risks`].
+    /// Whether the services get new tasks even if nothing has changed.
     #[added]
-    pub accepts_risks: bool,
+    pub force_recreate: bool,
     #[added]
     pub values: Option<UsedValues>,
     /// The images that the manager has just got for a deployer or a preview.
@@ -109,19 +110,19 @@ pub struct LocalTag {
 #[derive(Clone, Debug, Default, PartialEq, Extensible)]
 pub struct RolloutOptions {
     pub origin: Origin,
-    /// See [`skep_model::application::Rollout::timeout`]. Default: 5 minutes.
+    /// The time after which the release fails. By default, it fails after 5 minutes without progress.
     pub timeout: Option<Nanos>,
     /// Whether the services stay as they are if the release fails.
     pub no_rollback: bool,
-    /// Whether a rollback may take a volume with data from a service.
+    /// The risks that the user accepts.
     #[added]
-    pub accepts_risks: bool,
-    /// Whether a rollback restores logins, allowed addresses, routes and ports even if they admit more clients.
+    pub accepted: BTreeSet<RiskId>,
+    /// Whether a rollback only returns the code of the services.
     #[added]
-    pub restores_access: bool,
-    /// Whether a rollback restores the routes and ports that were removed since. `None` refuses it if there are any.
+    pub code_only: bool,
+    /// See [`skep_model::Release::warnings`].
     #[added]
-    pub reopens: Option<bool>,
+    pub warnings: BTreeSet<String>,
 }
 
 /// The leader's messages to the user about a deployment.
@@ -135,15 +136,14 @@ pub struct Notes {
     pub questions: Vec<VolumeQuestion>,
     /// The paths of the project's directories whose content the client has to upload.
     pub missing_seeds: BTreeSet<String>,
-    /// The changes that may cost data, and that the user has yet to accept.
-    pub risks: Vec<String>,
+    pub risks: Vec<Risk>,
 }
 
 impl Notes {
     /// Returns whether the deployment has to wait for an answer or an upload of the client.
     #[must_use]
     pub fn needs_client(&self) -> bool {
-        !self.questions.is_empty() || !self.missing_seeds.is_empty() || !self.risks.is_empty()
+        !self.questions.is_empty() || !self.missing_seeds.is_empty() || self.risks.iter().any(Risk::prevents_release)
     }
 }
 
@@ -272,6 +272,8 @@ pub(super) fn complete(
         networks: deployment.networks.clone(),
         volumes: deployment.volumes.clone(),
         values: deployment.values.clone(),
+        follows_compose: deployment.follows_compose,
+        decided_volumes: deployment.per_replica.keys().cloned().collect(),
     })
 }
 
@@ -328,17 +330,21 @@ fn check_platform(tables: &Tables, spec: &ServiceSpec) -> Result<(), ControlErro
     )))
 }
 
-/// Starts new tasks before the old ones stop, if both can run side by side: they share no data that they
-/// write, and no port or device of a host.
-fn choose_update_order(spec: &mut ServiceSpec) {
-    let task = &spec.task_template;
+/// Returns whether two tasks of a service can run side by side: they share no data that they write, and no port or
+/// device of a host.
+pub(super) fn can_run_twice(spec: &ServiceSpec) -> bool {
+    let container = &spec.task_template.container;
     let is_writable = |mount: &Mount| !mount.read_only && mount.kind != MountKind::Tmpfs;
-    let can_run_twice = !spec.mode.is_job()
-        && !task.container.mounts.iter().any(is_writable)
-        && task.container.devices.is_empty()
+    !spec.mode.is_job()
+        && !container.mounts.iter().any(is_writable)
+        && container.devices.is_empty()
         && spec.host_ports().next().is_none()
-        && !task.networks.iter().any(|network| network.target == "host");
-    if can_run_twice {
+        && !spec.uses_host_network()
+}
+
+/// Starts new tasks before the old ones stop, if that is safe.
+fn choose_update_order(spec: &mut ServiceSpec) {
+    if can_run_twice(spec) {
         let start_first = |config| UpdateConfig { order: UpdateOrder::StartFirst, stop_first_if_full: true, ..config };
         spec.update_config = Some(start_first(spec.update_config.take().unwrap_or(UpdateConfig::ABSENT)));
         spec.rollback_config.get_or_insert_with(|| start_first(UpdateConfig::ABSENT));

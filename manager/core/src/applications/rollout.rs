@@ -1,33 +1,27 @@
-//! Ends rollouts: a release succeeds once its services are ready. If one of them fails or the
-//! rollout times out, the application returns to its last good release. It also does so if a service
-//! keeps crashing during the probation that follows, or if its requests fail.
+//! Ends rollouts: a release succeeds once its services are ready. It fails if one of them fails, if the rollout times
+//! out, or if a service keeps crashing or fails its requests during the probation that follows.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use skep_model::application::{
-    Fallback, PROBATION_PERIOD, Probation, ReleaseFailure, ReleaseReason, ReleaseState, Rollout, TIMEOUT_DEFAULT,
+    AutomaticRollback, Fallback, PROBATION_PERIOD, Probation, ReleaseFailure, ReleaseState, Rollout, TIMEOUT_DEFAULT,
 };
-use skep_model::service::UpdateStatus;
-use skep_model::units::Nanos;
-use skep_model::{Application, Release, Service, Task, TaskState, Timestamp, with_causes};
+use skep_model::service::UpdateState;
+use skep_model::{Application, Owner, Release, Service, Task, TaskState, Timestamp, with_causes};
 use skep_tables::{Key, Tables, Transaction};
 
-use super::deployment::return_to;
-use super::rollback_access::{RestrictedSpec, RollbackTarget, has_rolled_itself_back};
-use super::{probation, removal};
-use crate::access::confinement;
+use super::rollback::FailedRelease;
+use super::{probation, removal, traffic};
 use crate::outcome::ControlError;
 use crate::plan::alert_events;
 use crate::plan::draft::Draft;
 use crate::plan::wakeup::NextWakeup;
 use crate::queries::releases::{release, services_of};
-use crate::services::listening::{ClosedPort, Novelty, PortNeed, START_TIME};
-use crate::services::orchestrator::readiness::{self, ServiceProgress};
+use crate::services::listening::{ClosedPort, Novelty, PortNeed, START_TIME, closed_route_port};
+use crate::services::orchestrator::readiness::{self, Readiness, ServiceProgress};
 use crate::services::orchestrator::verdict::{Fault, Verdict, verdict};
-use crate::services::restrictions::Policy;
-use crate::services::service_state;
 use crate::{problems, routes};
 
 /// Maximum time to wait until all nodes route to the new tasks. A slow node does not fail a release.
@@ -37,6 +31,8 @@ const ROUTING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const LOG_DELAY: Duration = Duration::from_secs(2);
 /// The time that a node gets to report a port of a task that has been running before the release.
 const WRONG_PORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time after the first crash in which a service must run again, if the release has stopped its predecessor.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of probations of one application. A further one ends the oldest.
 const PROBATIONS_MAX: usize = 4;
 
@@ -65,6 +61,9 @@ pub fn plan(tables: &Tables, routed: u64, now: Timestamp) -> (Transaction, NextW
         let mut attempt = draft.clone();
         let step = match &application.rollout {
             Some(rollout) => match result(tables, application, rollout, routed, now, &mut wakeup) {
+                Some(RolloutResult::Succeeded) if rollout.deferred.is_some() => {
+                    advance(&mut attempt, application, rollout)
+                }
                 Some(result) => end(&mut attempt, application, rollout, result),
                 None => continue,
             },
@@ -78,30 +77,62 @@ pub fn plan(tables: &Tables, routed: u64, now: Timestamp) -> (Transaction, NextW
     (draft.transaction(), wakeup)
 }
 
-/// Fails the release that is being deployed, which returns the application to its last good one. Does nothing if the
-/// application is already returning.
-pub(crate) fn cancel(draft: &mut Draft<'_>, owner: skep_model::Owner, cause: &str) -> Result<(), ControlError> {
+/// Makes the next deferred changes of a rollout, or fails it if they have become impossible.
+fn advance(draft: &mut Draft<'_>, application: &Application, rollout: &Rollout) -> Result<(), ControlError> {
+    let fallback = probation::fallback_of(draft.base(), application, rollout);
+    let mut attempt = draft.clone();
+    match traffic::advance(&mut attempt, application, Rollout { fallback, ..rollout.clone() }) {
+        Ok(()) => *draft = attempt,
+        Err(error) => end(draft, application, rollout, RolloutResult::because(error.message))?,
+    }
+    Ok(())
+}
+
+/// Fails the release that is being deployed, and rolls it back if that is safe. Does nothing if the application is
+/// already returning.
+pub(crate) fn abandon(draft: &mut Draft<'_>, owner: Owner, cause: &str) -> Result<(), ControlError> {
     let Some(application) = draft.base().application(owner) else { return Ok(()) };
     let Some(rollout) = application.rollout.as_ref().filter(|rollout| rollout.undoes.is_none()) else { return Ok(()) };
-    if rollout.fallback.is_none() {
-        return Err(ControlError::invalid(
-            "this deployment is the first or has --no-rollback, so its services would start anyway: use 'skep down', which keeps the volumes",
-        ));
+    end(draft, application, rollout, RolloutResult::because(cause.to_owned()))
+}
+
+/// Like [`abandon`], but fails if the services would go on to the release.
+pub(crate) fn cancel(draft: &mut Draft<'_>, owner: Owner, cause: &str) -> Result<(), ControlError> {
+    abandon(draft, owner, cause)?;
+    let Some(application) = draft.base().application(owner) else { return Ok(()) };
+    let name = &application.name;
+    match release(draft.tables(), application, application.current).map(|current| &current.state) {
+        Some(ReleaseState::Failed(failure)) if application.rollout.as_ref().is_some_and(|it| it.undoes.is_none()) => {
+            match (&failure.rollback, &failure.rollback_error) {
+                (AutomaticRollback::Whole, _) => Ok(()),
+                (_, Some(reason)) => Err(ControlError::invalid(format!(
+                    "cannot undo this deployment: {}. Use 'skep rollback -p {name}'",
+                    reason.trim_end_matches('.')
+                ))),
+                (_, None) => Err(ControlError::invalid(
+                    "this deployment is the first or has --no-rollback, so its services would start anyway: use 'skep \
+                     down', which keeps the volumes",
+                )),
+            }
+        }
+        Some(_) | None => Ok(()),
     }
-    end(
-        draft,
-        application,
-        rollout,
-        RolloutResult::Failed(ReleaseFailure { cause: cause.to_owned(), ..ReleaseFailure::default() }),
-    )
 }
 
 /// The result of a rollout.
 enum RolloutResult {
     Succeeded,
-    Failed(ReleaseFailure),
+    /// Also has the value of [`FailedRelease::failing`].
+    Failed(Box<ReleaseFailure>, BTreeMap<String, bool>),
     /// A user has removed this service. A rollback would create it again.
     Cancelled(String),
+}
+
+impl RolloutResult {
+    /// Returns a failure for which no service is to blame.
+    fn because(cause: String) -> Self {
+        Self::Failed(Box::new(ReleaseFailure { cause, ..ReleaseFailure::default() }), BTreeMap::new())
+    }
 }
 
 /// Returns the result of a rollout, or `None` if it has not ended.
@@ -118,18 +149,24 @@ fn result(
     }
     if let Some(job) = undone_job(tables, application, rollout) {
         let cause = format!("earlier data has replaced that which job {} has worked on", job.spec.name);
-        return Some(RolloutResult::Failed(ReleaseFailure { cause, ..ReleaseFailure::default() }));
+        return Some(RolloutResult::because(cause));
     }
     let mut all = progress(tables, application, now);
-    all.retain(|(service, _)| rollout.services.contains(&service.spec.name));
+    let is_waiting = |name: &String| rollout.deferred.as_ref().is_some_and(|deferred| deferred.waiting.contains(name));
+    all.retain(|(service, _)| rollout.services.contains(&service.spec.name) && !is_waiting(&service.spec.name));
     // Report a service that has a problem before one that only waits for it.
     all.sort_by_key(|(service, progress)| (service.awaits_dependencies, progress.closed_port.is_none()));
 
     let rolled_back = all.iter().find(|(service, _)| has_rolled_itself_back(application, service));
-    let (start, timeout) = time_limit(rollout, &all);
+    let (start, timeout) = time_limit(tables, application, rollout, &all);
     let is_overdue = wakeup.has_passed(start, timeout, now);
 
-    let (service, task, service_error) = match (verdict(tables, &all, is_overdue, wakeup), rolled_back) {
+    let verdict = match verdict(tables, &all, is_overdue, wakeup) {
+        Verdict::Starting => early_fault(tables, rollout, &all, now, wakeup).map_or(Verdict::Starting, Verdict::Failed),
+        other => other,
+    };
+
+    let (service, task, service_error) = match (verdict, rolled_back) {
         (Verdict::Failed(Fault { service, detail, task }), _) => (service, task, Some(detail)),
         (_, Some((service, _))) => (service.clone(), failed_task_of_previous_spec(tables, service), None),
         (Verdict::Starting | Verdict::Monitoring, None) => return None,
@@ -143,7 +180,8 @@ fn result(
         (Verdict::TimedOut(Fault { service, detail, task }), None) => {
             let waited = timeout.min(rollout.timeout.duration());
             let cause = format!("service {} was not ready after {waited:?}: {detail}", service.spec.name);
-            return Some(RolloutResult::Failed(failure(tables, &service, cause, task.as_ref(), now)));
+            let failure = failure(tables, &service, cause, task.as_ref(), now);
+            return Some(RolloutResult::Failed(Box::new(failure), failing_services(tables, &service, &all)));
         }
     };
 
@@ -158,11 +196,83 @@ fn result(
     };
     let mut failure = ReleaseFailure { service_error, ..failure(tables, &service, cause, task.as_ref(), now) };
     // The service's problem describes a state that the rollback ends. What happened to the task stays true.
-    if let Some(problem) = task.and_then(|task| problems::of_failed_task(tables, &service, &task)) {
+    if let Some(problem) = task
+        .filter(|task| task.status.state.is_terminal())
+        .and_then(|task| problems::of_failed_task(tables, &service, &task))
+    {
         failure.cause = problem.to_string();
         failure.problem = Some(Box::new(problem));
     }
-    Some(RolloutResult::Failed(failure))
+    Some(RolloutResult::Failed(Box::new(failure), failing_services(tables, &service, &all)))
+}
+
+/// Returns a starting service for which it is useless or harmful to wait.
+fn early_fault(
+    tables: &Tables,
+    rollout: &Rollout,
+    all: &[(Arc<Service>, ServiceProgress)],
+    now: Timestamp,
+    wakeup: &mut NextWakeup,
+) -> Option<Fault> {
+    let earlier = rollout.fallback.as_ref().filter(|_| rollout.undoes.is_none()).map(|fallback| &fallback.spec);
+    for (service, progress) in all.iter().filter(|(service, _)| !service.spec.mode.is_job()) {
+        let mut live = tables.tasks_of_service(service.id).filter(|task| task.is_runnable());
+        let unchecked = live.find(|task| task.status.has_unusable_check && task.spec == service.spec.task_template);
+        if let Some(task) = unchecked {
+            return Some(Fault {
+                service: service.clone(),
+                detail: task.status.message.clone(),
+                task: Some(task.clone()),
+            });
+        }
+
+        // A service that is gone may be this one under its old name.
+        let mut names = earlier.iter().flat_map(|spec| &spec.services).map(|old| &old.spec.name);
+        let has_predecessor = names.any(|name| *name == service.spec.name || tables.services.by_name(name).is_none());
+        let is_down = tables.tasks_of_service(service.id).all(|task| task.status.state != TaskState::Running);
+        let crash = progress.failed.iter().find(|task| task.status.interruption.is_none());
+        if let Some(task) = crash.filter(|_| has_predecessor && is_down)
+            && wakeup.has_passed(task.meta.updated_at, OUTAGE_TIMEOUT, now)
+        {
+            return Some(Fault {
+                service: service.clone(),
+                detail: task.status.error.clone(),
+                task: Some(task.clone()),
+            });
+        }
+    }
+    None
+}
+
+/// Returns the names of `first` and of the other services whose new tasks have failed, each with whether one of its new
+/// tasks serves.
+fn failing_services(
+    tables: &Tables,
+    first: &Service,
+    all: &[(Arc<Service>, ServiceProgress)],
+) -> BTreeMap<String, bool> {
+    let mut failing = BTreeMap::new();
+    for (service, progress) in all {
+        let is_failing =
+            progress.readiness == Readiness::Failed || !progress.failed.is_empty() && !progress.readiness.is_up();
+        if is_failing || service.id == first.id {
+            let serves = tables.tasks_of_service(service.id).any(|task| {
+                let is_new = task.is_runnable() && task.spec == service.spec.task_template;
+                is_new && task.is_ready() && closed_route_port(task).is_none()
+            });
+            failing.insert(service.spec.name.clone(), serves);
+        }
+    }
+    failing
+}
+
+/// Returns whether a service has returned to its previous spec during the application's rollout.
+fn has_rolled_itself_back(application: &Application, service: &Service) -> bool {
+    use UpdateState::{RollbackCompleted, RollbackPaused, RollbackStarted};
+
+    let state = service.update_status.as_ref().map(|status| status.state);
+    service.meta.spec_version > application.meta.spec_version
+        && matches!(state, Some(RollbackStarted | RollbackPaused | RollbackCompleted))
 }
 
 /// Returns the task whose failure has made a service roll itself back.
@@ -186,7 +296,12 @@ fn undone_job<'a>(tables: &'a Tables, application: &Application, rollout: &Rollo
 }
 
 /// Returns the start and the length of the time in which the next task of a rollout must become ready.
-fn time_limit(rollout: &Rollout, all: &[(Arc<Service>, ServiceProgress)]) -> (Timestamp, Duration) {
+fn time_limit(
+    tables: &Tables,
+    application: &Application,
+    rollout: &Rollout,
+    all: &[(Arc<Service>, ServiceProgress)],
+) -> (Timestamp, Duration) {
     // If a release only changes the port of a task that works, nothing is starting, and visitors get errors meanwhile.
     let is_misdirected = |(closed, task): &(ClosedPort, Arc<Task>)| {
         let Some(since) = task.running_since.filter(|&since| since < rollout.started_at) else { return false };
@@ -197,6 +312,9 @@ fn time_limit(rollout: &Rollout, all: &[(Arc<Service>, ServiceProgress)]) -> (Ti
     };
     if all.iter().filter_map(|(_, progress)| progress.closed_port.as_ref()).any(is_misdirected) {
         return (rollout.started_at, WRONG_PORT_TIMEOUT);
+    }
+    if let Some(current) = release(tables, application, application.current).filter(|_| rollout.has_deadline) {
+        return (current.meta.created_at, rollout.timeout.duration());
     }
     let last_progress = all.iter().map(|(_, progress)| progress.last_progress).fold(rollout.started_at, Ord::max);
     let allowed = all.iter().map(|(service, _)| planned_delay(service)).max().unwrap_or_default();
@@ -244,7 +362,13 @@ fn end(
     result: RolloutResult,
 ) -> Result<(), ControlError> {
     let number = rollout.undoes.unwrap_or(application.current);
+    let fallback = probation::fallback_of(draft.base(), application, rollout).filter(|_| rollout.undoes.is_none());
     let mut ended = Application { rollout: None, ..application.clone() };
+    // These jobs have also run since the fallbacks of earlier releases.
+    for earlier in ended.probations.iter_mut().flat_map(|probation| &mut probation.fallback) {
+        earlier.jobs.extend(fallback.iter().flat_map(|fallback| fallback.jobs.iter().cloned()));
+    }
+
     let failure = match result {
         RolloutResult::Succeeded if rollout.undoes.is_some() => {
             // The failed release has interrupted the probation of the one that runs again.
@@ -254,19 +378,16 @@ fn end(
             None
         }
         RolloutResult::Succeeded => {
-            ended.last_successful_state = None;
-            start_probation(draft, &mut ended, rollout);
+            start_probation(draft, &mut ended, rollout, fallback);
             None
         }
-        RolloutResult::Failed(mut failure) => {
-            // If the whole application is rolled back, its report replaces these notes.
-            failure.access_notes = notes_of_services(draft.tables(), application);
-            if let Some(fallback) = rollout.fallback.as_ref().filter(|_| rollout.undoes.is_none()) {
-                start_rollback(draft, &mut ended, number, &mut failure, fallback, rollout.timeout);
-                announce_rollback(draft, &ended, number, &failure, fallback.release)?;
+        RolloutResult::Failed(failure, failing) => match &fallback {
+            Some(fallback) => {
+                let failed = FailedRelease { application: &ended, number, fallback, failing, timeout: rollout.timeout };
+                return fail(draft, &failed, *failure);
             }
-            Some(failure)
-        }
+            None => Some(*failure),
+        },
         RolloutResult::Cancelled(name) => {
             Some(ReleaseFailure { cause: format!("service {name} was removed"), ..ReleaseFailure::default() })
         }
@@ -275,10 +396,19 @@ fn end(
     draft.put(ended)
 }
 
-/// Returns the notes about access of the services that have rolled themselves back.
-fn notes_of_services(tables: &Tables, application: &Application) -> Vec<String> {
-    let rolled_back = services_of(tables, application).filter(|service| has_rolled_itself_back(application, service));
-    rolled_back.flat_map(|service| &service.update_status).flat_map(|status| status.access_notes.clone()).collect()
+/// Stores the application of a failed release, rolls back as far as that is safe, and tells the receivers of alerts.
+fn fail(draft: &mut Draft<'_>, failed: &FailedRelease<'_>, mut failure: ReleaseFailure) -> Result<(), ControlError> {
+    let FailedRelease { application, number, .. } = *failed;
+    draft.put(application.clone())?;
+    failed.respond(draft, &mut failure);
+    if application.preview.is_none() {
+        let event = problems::releases::of_failure(application, number, &failure);
+        draft.change(|tables, tx| {
+            alert_events::queue(tables, tx, &event);
+            Ok(())
+        })?;
+    }
+    record_result(draft, application, number, Some(failure))
 }
 
 /// Stores the result of release `number`. If it has already failed, `failure` is that of its rollback.
@@ -300,121 +430,16 @@ fn record_result(
     draft.put(Release { state, ..Release::clone(found) })
 }
 
-/// Returns the services to `fallback` after release `number` has failed, and gives `application` a rollout for
-/// that. If that is not possible, only records the reason in `failure`.
-fn start_rollback(
-    draft: &mut Draft<'_>,
-    application: &mut Application,
-    number: u64,
-    failure: &mut ReleaseFailure,
-    fallback: &Fallback,
-    timeout: Nanos,
-) {
-    if let Some(service) = failure.service.as_ref().filter(|&service| fallback.failing.contains(service)) {
-        failure.rollback_error = Some(format!(
-            "service {service} was already failing in release {}, so Skep has not returned to it",
-            fallback.release
-        ));
-        return;
-    }
-    let target = RollbackTarget {
-        number: failure.late_rollback_to.unwrap_or(fallback.release),
-        spec: &fallback.spec,
-        failed_service: failure.service.as_deref(),
-    };
-    let stored = draft.tables().applications.get(application.id).map_or(&*application, AsRef::as_ref);
-    let restricted = RestrictedSpec::new(draft.tables(), stored, target, Policy::KeepClosed);
-    // Only the user knows whether a service has moved, or whether its old address must stay closed.
-    if restricted.may_have_moved() {
-        failure.rollback_error = restricted.question();
-        return;
-    }
-    if let Err(error) = restricted.check(draft.tables(), application) {
-        failure.rollback_error = Some(error);
-        return;
-    }
-    let mut attempt = draft.clone();
-    let returned = return_to(&mut attempt, application, &restricted.spec).and_then(|services| {
-        forget_notes_of_services(&mut attempt, application)?;
-        let stop_notes = stop_again(&mut attempt, application, fallback)?;
-        confinement::check(attempt.base(), &attempt.transaction()).map_err(ControlError::forbidden)?;
-        Ok((services, stop_notes))
-    });
-    match returned {
-        Ok((services, stop_notes)) => {
-            *draft = attempt;
-            failure.access_notes = [restricted.report(), stop_notes].concat();
-            application.current = fallback.release;
-            application.rollout = Some(Rollout {
-                started_at: draft.now(),
-                timeout: timeout.max(TIMEOUT_DEFAULT),
-                services,
-                fallback: Some(Fallback { spec: Arc::new(restricted.spec), ..fallback.clone() }),
-                undoes: Some(number),
-            });
-        }
-        Err(error) => failure.rollback_error = Some(error.message),
-    }
-}
-
-/// Removes the notes of the services that have rolled themselves back, because the release reports them.
-fn forget_notes_of_services(draft: &mut Draft<'_>, application: &Application) -> Result<(), ControlError> {
-    for service in Vec::from_iter(services_of(draft.tables(), application).cloned()) {
-        let Some(status) = service.update_status.clone().filter(|status| !status.access_notes.is_empty()) else {
-            continue;
-        };
-        let update_status = Some(UpdateStatus { access_notes: Vec::new(), ..status });
-        draft.put(Service { update_status, ..Service::clone(&service) })?;
-    }
-    Ok(())
-}
-
-/// Stops the services that were stopped before a failed release started them. Returns a sentence for each one.
-fn stop_again(
-    draft: &mut Draft<'_>,
-    application: &Application,
-    fallback: &Fallback,
-) -> Result<Vec<String>, ControlError> {
-    let mut notes = Vec::new();
-    for name in &fallback.stopped {
-        let found = draft.tables().service_of(application.owner(), name);
-        let Some(id) = found.filter(|service| !service.stopped).map(|service| service.id) else { continue };
-        draft.change(|tables, tx| service_state::stop(tables, tx, id))?;
-        notes.push(format!(
-            "Service {name} is stopped again, as before the release. To start it, run 'skep start {name}'."
-        ));
-    }
-    Ok(notes)
-}
-
-/// Tells the receivers of alerts that release `number` is being rolled back to the release `to`.
-fn announce_rollback(
-    draft: &mut Draft<'_>,
-    application: &Application,
-    number: u64,
-    failure: &ReleaseFailure,
-    to: u64,
-) -> Result<(), ControlError> {
-    if application.preview.is_some() {
-        return Ok(());
-    }
-    let event = problems::releases::rollback(application, number, to, failure);
-    draft.change(|tables, tx| {
-        alert_events::queue(tables, tx, &event);
-        Ok(())
-    })
-}
-
 /// Begins the probation of the current release, whose rollout has just succeeded.
-fn start_probation(draft: &Draft<'_>, application: &mut Application, rollout: &Rollout) {
+fn start_probation(draft: &Draft<'_>, application: &mut Application, rollout: &Rollout, fallback: Option<Fallback>) {
     if rollout.services.is_empty() {
         return;
     }
     // After `skep rollback`, the fallback is the release that the user has just left.
     let current = release(draft.tables(), application, application.current);
-    let is_rollback = current.is_some_and(|current| matches!(current.reason, ReleaseReason::Rollback(_)));
+    let is_rollback = current.is_some_and(|current| current.reason.rollback_target().is_some());
     // The services that a successful release has started keep running.
-    let fallback = rollout.fallback.clone().map(|fallback| Fallback { stopped: BTreeSet::new(), ..fallback });
+    let fallback = fallback.map(|fallback| Fallback { stopped: BTreeSet::new(), ..fallback });
     if application.probations.len() >= PROBATIONS_MAX {
         application.probations.remove(0);
     }
@@ -438,17 +463,15 @@ fn check_probations(
     for (index, on_probation) in application.probations.iter().enumerate().rev() {
         let tables = draft.tables();
         let number = on_probation.release;
-        if let Some(fault) = probation::find_fault(tables, application, on_probation, now) {
+        if let Some((fault, failing)) = probation::find_fault(tables, application, on_probation, now) {
             checked.probations.remove(index);
-            let mut failure = failure(tables, &fault.service, fault.detail.clone(), fault.task.as_ref(), now);
-            let restored = probation::state_to_restore(tables, application, on_probation, &fault);
-            if let Some((restored, fallback)) = restored.zip(on_probation.fallback.as_ref()) {
-                failure.late_rollback_to = Some(fallback.release);
-                start_rollback(draft, &mut checked, number, &mut failure, &restored, TIMEOUT_DEFAULT);
-                announce_rollback(draft, application, number, &failure, fallback.release)?;
-            }
-            record_result(draft, application, number, Some(failure))?;
-            return draft.put(checked);
+            let failure = failure(tables, &fault.service, fault.detail, fault.task.as_ref(), now);
+            let Some(fallback) = &on_probation.fallback else {
+                record_result(draft, application, number, Some(failure))?;
+                return draft.put(checked);
+            };
+            let failed = FailedRelease { application: &checked, number, fallback, failing, timeout: TIMEOUT_DEFAULT };
+            return fail(draft, &failed, failure);
         }
         match now.end_of_wait(on_probation.started_at, PROBATION_PERIOD) {
             Some(end) => wakeup.request(end),

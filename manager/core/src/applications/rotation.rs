@@ -75,8 +75,10 @@ pub(crate) fn rotate(
         check_no_rollout(tables, application, "wait until it has ended")?;
         let spec = services::snapshot(draft.tables(), application, &[&current.spec]);
         let reason = ReleaseReason::SecretRotation(old.series.clone());
-        let options = RolloutOptions { origin: origin.clone(), ..RolloutOptions::default() };
-        start_release(draft, application, NewRelease { id: ReleaseId::random(), spec, reason, services }, &options)?;
+        let options =
+            RolloutOptions { origin: origin.clone(), warnings: current.warnings.clone(), ..RolloutOptions::default() };
+        let new = NewRelease { id: ReleaseId::random(), spec, reason, services, risks: Vec::new() };
+        start_release(draft, application, new, &options)?;
     }
     Ok(())
 }

@@ -7,17 +7,17 @@ use skep_model::application::{ApplicationService, ApplicationSpec};
 use skep_model::container::MountKind;
 use skep_model::port::PortConfig;
 use skep_model::{
-    Application, CsiVolumeId, NetworkId, SecretBytes, Service, ServiceId, ServiceMode, ServiceSpec, TaskState,
+    Application, CsiVolumeId, NetworkId, Owner, SecretBytes, Service, ServiceId, ServiceMode, ServiceSpec, TaskState,
 };
 use skep_tables::Tables;
 
 use crate::access::ownership::check_no_collision;
 use crate::outcome::{ControlError, ControlErrorKind};
 use crate::plan::draft::Draft;
-use crate::queries::releases::services_of;
-use crate::services::restrictions::is_scaled_to_zero;
+use crate::queries::releases::{release, services_of};
+use crate::routes;
 use crate::services::service::{self, ServiceChange};
-use crate::services::{csi_volume, network};
+use crate::services::{allocator, csi_volume, network, service_state};
 
 /// Whether services move to a new version or to an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,8 +82,8 @@ pub(super) fn apply(
     Ok(changed)
 }
 
-/// Fails if a new service would write to the same files as a service that the spec no longer has,
-/// but that stays. That happens after a rename, and two databases would then destroy their data.
+/// Fails if a service would have the files or a route of a service that the spec no longer has, but that stays.
+/// That happens after a rename, and two databases would then destroy their data.
 pub(super) fn check_orphans(
     before: &Tables,
     after: &Tables,
@@ -99,23 +99,23 @@ pub(super) fn check_orphans(
         files.map(|mount| mount.source.clone()).collect()
     };
     let orphans = services_of(after, application).filter(|service| spec.service(&service.spec.name).is_none());
-    for orphan in orphans.filter(|orphan| !orphan.stopped && !runs_once(&orphan.spec)) {
-        let added = spec
-            .services
-            .iter()
-            .map(|service| &service.spec)
-            .filter(|spec| before.services.by_name(&spec.name).is_none());
-        for new in added {
-            if let Some(source) = written(new).intersection(&written(&orphan.spec)).next() {
-                return Err(ControlError::new(
-                    ControlErrorKind::Conflict,
-                    format!(
-                        "the new service {} would write to {source} while {} still does, which is no longer in the \
-                         files: add --remove-orphans if you have renamed it",
-                        new.name, orphan.spec.name
-                    ),
-                ));
-            }
+    for orphan in orphans {
+        for new in spec.services.iter().map(|service| &service.spec) {
+            let is_new = before.services.by_name(&new.name).is_none();
+            let may_write = is_new && !orphan.stopped && !runs_once(&orphan.spec);
+            let source = written(new).intersection(&written(&orphan.spec)).next().filter(|_| may_write).cloned();
+            let route = orphan.served_routes().find(|old| new.routes.iter().any(|own| own.address() == old.address()));
+            let conflict = match (source, route) {
+                (Some(source), _) => format!("the new service {} would write to {source}", new.name),
+                (None, Some(route)) => format!("service {} would serve the route {}", new.name, route.address()),
+                (None, None) => continue,
+            };
+            let message = format!(
+                "{conflict} while {} still does, which is not among the deployed services: add --remove-orphans if you \
+                 have renamed it",
+                orphan.spec.name
+            );
+            return Err(ControlError::new(ControlErrorKind::Conflict, message));
         }
     }
     Ok(())
@@ -158,10 +158,19 @@ fn apply_one(
             network::resolve(draft.tables(), &mut spec)?;
             keep_from_running_service(&mut spec, &before.spec, direction);
             service::keep_author(draft.tables(), before, &mut spec);
-            if spec == before.spec {
+            if spec == before.spec && before.closed_frontends.is_empty() {
                 return Ok(false);
             }
-            update(draft, before, spec)?;
+            // An unfinished release may have closed some routes and ports.
+            let opened = Service { closed_frontends: BTreeSet::new(), ..Service::clone(before) };
+            if spec == before.spec {
+                put_with_ports(draft, opened)?;
+            } else if opened == **before {
+                update(draft, before, spec)?;
+            } else {
+                draft.put(opened)?;
+                update(draft, &service_state::load(draft.tables(), before.id)?, spec)?;
+            }
         }
     }
     if direction == Direction::Back
@@ -184,6 +193,46 @@ pub(super) fn update(draft: &mut Draft<'_>, before: &Service, spec: ServiceSpec)
     draft.change(|tables, tx| service::update(tables, tx, before.id, before.meta.version, change)).map(drop)
 }
 
+/// Gives a service new tasks with the same settings.
+pub(super) fn restart(draft: &mut Draft<'_>, service: &Service) -> Result<(), ControlError> {
+    let mut spec = service.spec.clone();
+    Arc::make_mut(&mut spec.task_template).force_update = spec.task_template.force_update.wrapping_add(1);
+    update(draft, service, spec)
+}
+
+/// Returns whether `draft` gives an existing service new tasks.
+pub(super) fn gets_new_tasks(draft: &Draft<'_>, service: &Service) -> bool {
+    draft.base().services.get(service.id).is_some_and(|old| old.spec.task_template != service.spec.task_template)
+}
+
+/// Restarts the services whose `depends_on` has `restart: true` for a service that gets new tasks. Returns their names.
+pub(crate) fn restart_dependents(draft: &mut Draft<'_>, owner: Owner) -> Result<BTreeSet<String>, ControlError> {
+    let mut restarted = BTreeSet::new();
+    while let Some(application) = draft.tables().application(owner) {
+        let is_replaced = |name: &str| {
+            let other = draft.tables().service_of(owner, name);
+            other.is_some_and(|other| !other.spec.mode.is_job() && gets_new_tasks(draft, other))
+        };
+        let needs_restart = |service: &&Arc<Service>| {
+            let runs = draft.base().services.contains(service.id) && !service.stopped && !service.spec.mode.is_job();
+            let mut dependencies = service.spec.depends_on.iter();
+            runs && !gets_new_tasks(draft, service)
+                && dependencies.any(|other| other.restart && is_replaced(&other.service))
+        };
+        let Some(service) = services_of(draft.tables(), application).find(needs_restart).cloned() else { break };
+        restart(draft, &service)?;
+        restarted.insert(service.spec.name.clone());
+    }
+    Ok(restarted)
+}
+
+/// Stores a service whose routes or ports have changed, without an update of its tasks.
+pub(super) fn put_with_ports(draft: &mut Draft<'_>, mut service: Service) -> Result<(), ControlError> {
+    service.paused_routes = routes::pauses_for(draft.tables(), service.owner, &service.spec, draft.now());
+    service.endpoint = draft.change(|tables, tx| allocator::endpoint(tables, tx, &service))?;
+    draft.put(service)
+}
+
 /// Returns whether a service is a job that runs when it is deployed.
 pub(super) fn runs_once(spec: &ServiceSpec) -> bool {
     spec.mode.is_job() && spec.schedule.is_none()
@@ -192,7 +241,7 @@ pub(super) fn runs_once(spec: &ServiceSpec) -> bool {
 /// Copies the settings that are not part of a release.
 fn keep_from_running_service(spec: &mut ServiceSpec, running: &ServiceSpec, direction: Direction) {
     // A rollback may leave an autoscaled service at 0 replicas.
-    if direction == Direction::Forward || !is_scaled_to_zero(spec) {
+    if direction == Direction::Forward || !spec.is_scaled_to_zero() {
         spec.keep_scaled_replicas(running.mode);
     }
     Arc::make_mut(&mut spec.task_template).force_update = running.task_template.force_update;
@@ -218,7 +267,8 @@ pub(super) fn stop_unfinished_jobs(draft: &mut Draft<'_>, application: &Applicat
 /// Returns the services that an application has now, in the form of a release.
 #[must_use]
 pub fn running_spec(tables: &Tables, application: &Application) -> ApplicationSpec {
-    snapshot(tables, application, &[])
+    let current = release(tables, application, application.current);
+    snapshot(tables, application, &Vec::from_iter(current.map(|current| &*current.spec)))
 }
 
 /// Returns the spec of a release for the services that the application has now. `known` provides the
@@ -226,7 +276,7 @@ pub fn running_spec(tables: &Tables, application: &Application) -> ApplicationSp
 pub(super) fn snapshot(tables: &Tables, application: &Application, known: &[&ApplicationSpec]) -> ApplicationSpec {
     let mut snapshot = ApplicationSpec::default();
     for service in services_of(tables, application) {
-        let mut spec = service.spec.clone();
+        let mut spec = service.served_spec();
         // The number that the autoscaler has chosen is not part of a release.
         spec.keep_scaled_replicas(ServiceMode::Replicated { replicas: 0 });
         let task = Arc::make_mut(&mut spec.task_template);
@@ -252,7 +302,11 @@ pub(super) fn snapshot(tables: &Tables, application: &Application, known: &[&App
     let networks = known.iter().flat_map(|known| &known.networks);
     let mut used: BTreeSet<&str> = tasks().flat_map(|task| &task.networks).map(|used| used.target.as_str()).collect();
     snapshot.networks = networks.filter(|network| used.remove(network.name.as_str())).cloned().collect();
-    snapshot.volumes = known.first().map(|known| known.volumes.clone()).unwrap_or_default();
-    snapshot.values = known.first().and_then(|known| known.values.clone());
+    if let Some(first) = known.first() {
+        snapshot.volumes.clone_from(&first.volumes);
+        snapshot.values.clone_from(&first.values);
+        snapshot.follows_compose = first.follows_compose;
+        snapshot.decided_volumes.clone_from(&first.decided_volumes);
+    }
     snapshot
 }

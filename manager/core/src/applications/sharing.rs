@@ -1,6 +1,6 @@
 //! Decides whether the replicas of an application share a volume, or each have their own (ADR 82).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_model::anonymous_volumes::{REPLICA_SUFFIX, SERVICE_LABEL};
@@ -18,6 +18,7 @@ use crate::managed_volumes::neighbours::Neighbours;
 use crate::managed_volumes::{Catalog, bind_mounts, edit, split, stored};
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
+use crate::risks::mounts::written_volumes;
 
 /// Gives each replica its own volume, where the deployment asks for that.
 ///
@@ -230,4 +231,38 @@ fn describe(
     let names: Vec<&str> = specs().map(|spec| spec.name.as_str()).collect();
     (sharing == VolumeSharing::Shared && has_several)
         .then(|| format!("All replicas of {} run on one node, because they share volume {name}.", names.join(", ")))
+}
+
+/// Returns a warning for each group of services that restart at the same time, and may be the members of one database:
+/// they have the same image, and each writes to volumes of its own.
+pub(super) fn simultaneous_restarts(before: &Tables, after: &Tables, spec: &ApplicationSpec) -> Vec<String> {
+    let mut by_image: BTreeMap<&str, Vec<&ServiceSpec>> = BTreeMap::new();
+    for name in spec.services.iter().map(|service| &service.spec.name) {
+        let Some((old, new)) = before.services.by_name(name).zip(after.services.by_name(name)) else { continue };
+        let restarts = !old.stopped && old.spec.task_template != new.spec.task_template;
+        let is_single = new.spec.mode == ServiceMode::Replicated { replicas: 1 };
+        if restarts && is_single && written_volumes(&new.spec).next().is_some() {
+            by_image.entry(&new.spec.task_template.container.image).or_default().push(&new.spec);
+        }
+    }
+
+    let mut warnings = Vec::new();
+    for services in by_image.into_values() {
+        // A service waits for those that it depends on, and members share no files.
+        let is_member = |service: &ServiceSpec| {
+            services.iter().filter(|other| other.name != service.name).all(|other| {
+                let shares_files = written_volumes(service).any(|own| written_volumes(other).any(|name| name == own));
+                !shares_files && service.depends_on.iter().all(|dependency| dependency.service != other.name)
+            })
+        };
+        let names = Vec::from_iter(services.iter().filter(|it| is_member(it)).map(|it| it.name.as_str()));
+        if names.len() > 1 {
+            warnings.push(format!(
+                "{} restart at the same time. If they are the members of one database, make them one service with \
+                 replicas, and set 'x-per-replica: true' on its volume: replicas restart one at a time",
+                names.join(", ")
+            ));
+        }
+    }
+    warnings
 }

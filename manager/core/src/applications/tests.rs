@@ -1,7 +1,9 @@
 //! Deploys applications in a cluster with simulated workers. The tests control the time.
 
 mod host_names;
-mod restrictions;
+mod risks;
+mod rollbacks;
+mod traffic;
 mod tunnels;
 mod values;
 mod verdicts;
@@ -11,14 +13,18 @@ use std::time::Duration;
 
 use skep_model::alert::ReceiverSpec;
 use skep_model::application::{Origin, ReleaseState};
-use skep_model::container::{FileTarget, SecretReference};
+use skep_model::container::{FileTarget, Mount, SecretReference};
+use skep_model::entry_points::EntryPoints;
 use skep_model::owner::NAMESPACE_LABEL;
 use skep_model::port::PortConfig;
 use skep_model::resources::{Platform, Resources};
+use skep_model::risk::Risk;
+use skep_model::route::Route;
 use skep_model::schedule::Schedule;
 use skep_model::service::{Dependency, DependencyCondition, FailureAction, UpdateConfig, UpdateOrder};
 use skep_model::task::{NetworkAttachmentConfig, RestartCondition, RestartPolicy};
 use skep_model::units::{ByteSize, Nanos};
+use skep_model::user::Principal;
 use skep_model::{
     NetworkSpec, SecretBytes, SecretId, SecretSpec, ServiceMode, ServiceSpec, Task, TaskState, TaskStatus, Timestamp,
 };
@@ -31,6 +37,7 @@ use crate::outcome::{ControlError, Outcome};
 use crate::problems::alerts::AlertCommand;
 use crate::services::network;
 use crate::services::orchestrator::tests::{World, replicated};
+use crate::services::service::ServiceChange;
 
 /// Returns a cluster of two nodes. Tasks with the image `bad` fail, and those of jobs complete.
 fn cluster() -> World {
@@ -84,14 +91,12 @@ fn deployment(world: &World, services: Vec<ServiceSpec>) -> Deployment {
 }
 
 fn execute(world: &mut World, command: Command) -> Result<Outcome, ControlError> {
-    let (transaction, outcome) = change(
-        &world.tables,
-        &Quorum::default(),
-        RequestId::random(),
-        skep_model::user::Principal::Root,
-        command,
-        world.now,
-    )?;
+    execute_as(world, Principal::Root, command)
+}
+
+fn execute_as(world: &mut World, user: Principal, command: Command) -> Result<Outcome, ControlError> {
+    let (transaction, outcome) =
+        change(&world.tables, &Quorum::default(), RequestId::random(), user, command, world.now)?;
     world.write(transaction.actions);
     Ok(outcome)
 }
@@ -139,15 +144,97 @@ fn state(world: &World) -> String {
     format!("at {}; {}; {}", application.current, states.collect::<Vec<_>>().join(" "), tasks.join(" "))
 }
 
+#[track_caller]
+fn check(world: &World, parts: &[&str]) {
+    assert!(parts.iter().all(|part| state(world).contains(part)), "{}", state(world));
+}
+
+fn current(world: &World) -> &skep_model::Release {
+    let application = world.tables.applications.by_name("shop").unwrap();
+    release(&world.tables, application, application.current).unwrap()
+}
+
+/// Returns a service with settings that are separated by commas: routes (`a.test:80`), redirects (`b.test>a.test`), ports
+/// (`8000:80`) and volumes (`data:/data`). Allowed addresses may follow a route or a port, and `@ADDRESS` a port.
+fn written(name: &str, image: &str, settings: &str) -> ServiceSpec {
+    let mut spec = service(name, image);
+    for setting in settings.split(", ").filter(|setting| !setting.is_empty()) {
+        let first = setting.split(' ').next().unwrap();
+        let allow = setting.split(' ').filter_map(|range| range.parse().ok()).collect();
+        let (source, target) = first.split_once([':', '>']).unwrap();
+        if first.contains('>') {
+            spec.routes.push(Route { redirect: target.into(), ..Route::at(source) });
+        } else if target.starts_with('/') {
+            let mount = Mount { source: source.into(), target: target.into(), ..Mount::default() };
+            Arc::make_mut(&mut spec.task_template).container.mounts.push(mount);
+        } else if let Ok(published_port) = source.parse() {
+            let host_ip = setting.split_once('@').map(|(_, address)| address.parse().unwrap());
+            let port = PortConfig {
+                published_port,
+                target_port: target.parse().unwrap(),
+                host_ip,
+                allow,
+                ..Default::default()
+            };
+            spec.endpoint_spec.get_or_insert_default().ports.push(port);
+        } else {
+            spec.routes.push(Route { allow, ..first.parse().unwrap() });
+        }
+    }
+    spec
+}
+
+/// Checks the routes, ports and volumes of a service. See [`written`].
+#[track_caller]
+fn assert_has(world: &World, name: &str, settings: &str) {
+    let parts = |spec: &ServiceSpec| (EntryPoints::of([spec]), Vec::from_iter(spec.named_volumes().into_keys()));
+    assert_eq!(parts(&world.tables.services.by_name(name).unwrap().spec), parts(&written(name, "", settings)));
+}
+
+/// Returns the deployment of `skep up --remove-orphans`.
+fn compose(world: &World, services: Vec<ServiceSpec>) -> Deployment {
+    let mut plain = deployment(world, services);
+    plain.services.iter_mut().for_each(|service| service.automatic_order = true);
+    Deployment { follows_compose: true, answers_questions: true, remove_orphans: true, ..plain }
+}
+
+fn accepting(world: &World, mut deployment: Deployment) -> Deployment {
+    let planned = dry_run(&world.tables, Principal::Root, &deployment, world.now);
+    deployment.options.accepted.extend(planned.iter().flat_map(|planned| &planned.notes.risks).map(Risk::id));
+    deployment
+}
+
+/// Runs `skep up --remove-orphans`, and accepts its risks.
+fn compose_up(world: &mut World, services: Vec<ServiceSpec>) {
+    submit(world, accepting(world, compose(world, services))).unwrap();
+    finish(world);
+}
+
+/// Returns a cluster with a receiver of alerts, in which these services run, if any.
+fn site(services: Vec<ServiceSpec>) -> World {
+    let mut world = cluster();
+    let spec = ReceiverSpec { name: "hook".into(), delay: Nanos::from_secs(60), ..ReceiverSpec::default() };
+    execute(&mut world, Command::Alerts { command: AlertCommand::Add { spec } }).unwrap();
+    if !services.is_empty() {
+        compose_up(&mut world, services);
+    }
+    world
+}
+
+fn update_as(world: &mut World, user: Principal, name: &str, change: ServiceChange) -> Result<(), ControlError> {
+    let found = world.tables.services.by_name(name).unwrap();
+    execute_as(world, user, Command::UpdateService { id: found.id, version: found.meta.version, change })?;
+    world.pass(Duration::from_secs(60));
+    Ok(())
+}
+
+fn update(world: &mut World, spec: ServiceSpec) {
+    update_as(world, Principal::Root, &spec.name.clone(), ServiceChange::Spec(Box::new(spec))).unwrap();
+}
+
 #[test]
 fn renamed_service_does_not_write_to_the_volume_of_its_orphan() {
-    let with_volume = |name| {
-        let mut spec = service(name, "pg");
-        let mount =
-            skep_model::container::Mount { source: "data".into(), target: "/data".into(), ..Default::default() };
-        Arc::make_mut(&mut spec.task_template).container.mounts.push(mount);
-        vec![spec]
-    };
+    let with_volume = |name| vec![written(name, "pg", "data:/data")];
     let mut world = cluster();
     up(&mut world, with_volume("db"));
     let renamed = deployment(&world, with_volume("postgres"));
@@ -195,7 +282,7 @@ fn failed_migration_keeps_the_old_version_and_runs_again_with_the_next_deploymen
     let mut world = cluster();
     let version = |migration: &str, image: &str| {
         let condition = DependencyCondition::ServiceCompletedSuccessfully;
-        let depends_on = vec![Dependency { service: "migrate".into(), condition, optional: false }];
+        let depends_on = vec![Dependency { service: "migrate".into(), condition, optional: false, restart: false }];
         vec![job("migrate", migration), ServiceSpec { depends_on, ..service("api", image) }]
     };
     up(&mut world, version("1", "1"));
@@ -203,12 +290,7 @@ fn failed_migration_keeps_the_old_version_and_runs_again_with_the_next_deploymen
     assert_eq!(state(&world), "at 1; Succeeded (service migrate failed: ); api:1");
     assert!(world.tables.tasks.iter().all(|task| task.spec.container.image != "2"));
     // The stopped migration does not block an update of the old version.
-    let api = world.tables.services.by_name("api").unwrap().clone();
-    let mut spec = api.spec.clone();
-    Arc::make_mut(&mut spec.task_template).container.image = "fix".into();
-    let change = crate::services::service::ServiceChange::Spec(Box::new(spec));
-    execute(&mut world, Command::UpdateService { id: api.id, version: api.meta.version, change }).unwrap();
-    world.pass(Duration::from_secs(60));
+    update(&mut world, version("1", "fix").remove(1));
     assert!(state(&world).ends_with("api:fix"), "{}", state(&world));
     up(&mut world, version("3", "3"));
     assert!(state(&world).ends_with("Succeeded; api:3"), "{}", state(&world));
@@ -222,9 +304,7 @@ fn task_without_a_node_is_predicted_and_fails_the_release_after_the_timeout() {
     Arc::make_mut(&mut nowhere.task_template).placement.constraints.push("node.labels.gpu==1".into());
     let services = vec![nowhere, service("db", "pg2")];
     let forecast =
-        dry_run(&world.tables, skep_model::user::Principal::Root, &deployment(&world, services.clone()), world.now)
-            .unwrap()
-            .forecast();
+        dry_run(&world.tables, Principal::Root, &deployment(&world, services.clone()), world.now).unwrap().forecast();
     assert!(forecast["api"].problem.contains("constraint") && forecast["db"].problem.is_empty(), "{forecast:?}");
     assert_eq!((forecast["db"].stopped, forecast["db"].started.values().sum::<u64>()), (1, 1));
     up(&mut world, services);
@@ -431,7 +511,8 @@ fn routes_can_be_swapped_but_not_shared_and_return_with_a_rollback() {
     up(&mut world, both("shop.test/api:80", "shop.test:80"));
     let path = |world: &World| world.tables.services.by_name("a").unwrap().spec.routes[0].path.clone();
     assert_eq!((path(&world).as_str(), world.tables.tasks.len()), ("/api", tasks));
-    let options = RolloutOptions { reopens: Some(true), ..RolloutOptions::default() };
+    let accepted = ["reopened:shop.test", "reopened:shop.test/api"].map(|risk| risk.parse().unwrap()).into();
+    let options = RolloutOptions { accepted, ..RolloutOptions::default() };
     execute(&mut world, Command::RollBackApplication { name: "shop".into(), to: None, options }).unwrap();
     finish(&mut world);
     assert_eq!(path(&world), "");
@@ -447,7 +528,7 @@ fn routes_can_be_swapped_but_not_shared_and_return_with_a_rollback() {
 fn dashboard_has_its_host_for_itself_and_needs_proxies() {
     let mut world = cluster();
     let set = |world: &mut World, address: Option<&str>| {
-        let route = address.map(|address| Box::new(skep_model::route::Route::at(address)));
+        let route = address.map(|address| Box::new(Route::at(address)));
         let result = execute(world, Command::SetDashboardRoute { route }).map(drop).map_err(|error| error.message);
         world.pass(Duration::ZERO);
         result.map(|()| crate::routes::proxies(&world.tables).count())
@@ -544,9 +625,7 @@ fn crash(world: &mut World, task: &Task) {
 
 /// Returns a cluster with a receiver of alerts, and a first release of `api` and `worker`.
 fn deployed() -> World {
-    let mut world = cluster();
-    let spec = ReceiverSpec { name: "hook".into(), delay: Nanos::from_secs(60), ..ReceiverSpec::default() };
-    execute(&mut world, Command::Alerts { command: AlertCommand::Add { spec } }).unwrap();
+    let mut world = site(Vec::new());
     up(&mut world, vec![service("api", "1"), service("worker", "1")]);
     world
 }
@@ -575,8 +654,9 @@ fn service_that_keeps_crashing_after_its_release_has_succeeded_fails_it() {
         up(&mut world, vec![api, service("worker", "2")]);
         assert!(state(&world).starts_with("at 2; Succeeded Succeeded;"), "{}", state(&world));
         watch(&mut world, 310);
-        assert_eq!(state(&world), format!("at 1; Succeeded ({cause}); api:1 worker:1"));
-        let text = format!("release 2 of shop was rolled back to release 1: {cause}");
+        assert_eq!(state(&world), format!("at 3; Succeeded ({cause}) Succeeded; api:1 worker:2"));
+        let text =
+            format!("release 2 of shop has failed, and only the code of api was rolled back to release 1: {cause}");
         assert_eq!(events(&world), [text.as_str()]);
         assert_eq!(problems(&world), [text]);
         up(&mut world, vec![service("api", "3")]);
@@ -603,7 +683,7 @@ fn probation_ends_and_blocks_no_other_release() {
     up(&mut world, vec![service("worker", "6")]);
     watch(&mut world, 100);
     assert!(
-        state(&world).ends_with("(service api keeps crashing: exit 1) Succeeded; api:4 worker:6"),
+        state(&world).ends_with("(service api keeps crashing: exit 1) Succeeded Succeeded; api:4 worker:6"),
         "{}",
         state(&world)
     );
@@ -661,10 +741,7 @@ fn each_automatic_rollback_is_one_event_for_the_receivers() {
     let rolls_back = ServiceSpec { update_config: Some(config), ..service("api", "bad") };
     up(&mut world, vec![service("api", "bad")]);
     up(&mut world, vec![rolls_back.clone()]);
-    let api = world.tables.services.by_name("api").unwrap().clone();
-    let change = crate::services::service::ServiceChange::Spec(Box::new(rolls_back));
-    execute(&mut world, Command::UpdateService { id: api.id, version: api.meta.version, change }).unwrap();
-    world.pass(Duration::from_secs(60));
+    update(&mut world, rolls_back);
     let events = events(&world);
     let starts: Vec<_> = events.iter().map(|text| text.split(':').next().unwrap()).collect();
     assert_eq!(
@@ -682,7 +759,7 @@ fn scheduled_job_never_runs_the_version_whose_migration_has_failed() {
     let mut world = cluster();
     let version = |migration: &str, image: &str| {
         let condition = DependencyCondition::ServiceCompletedSuccessfully;
-        let depends_on = vec![Dependency { service: "migrate".into(), condition, optional: false }];
+        let depends_on = vec![Dependency { service: "migrate".into(), condition, optional: false, restart: false }];
         let schedule = Some(Schedule { cron: "*/10 * * * * *".into(), ..Schedule::default() });
         vec![job("migrate", migration), ServiceSpec { depends_on, schedule, ..job("cron", image) }]
     };

@@ -154,12 +154,11 @@ pub(super) fn resolve_all(
 /// Deletes the application's secrets and configs that a deleted release has used, unless they are
 /// still needed.
 pub(super) fn delete_unused(draft: &mut Draft<'_>, owner: Owner, deleted: &ApplicationSpec) {
-    // A fallback has the changes since its release, such as the login that a rollback has kept.
+    // A fallback has the changes since its release, such as those of `service update`.
     let application = draft.tables().application(owner).cloned();
     let of_rollout = application.iter().flat_map(|it| &it.rollout).flat_map(|rollout| &rollout.fallback);
     let of_probations = application.iter().flat_map(|it| &it.probations).flat_map(|probation| &probation.fallback);
-    let mut fallbacks = Vec::from_iter(of_rollout.chain(of_probations).map(|fallback| &*fallback.spec));
-    fallbacks.extend(application.iter().flat_map(|application| application.last_successful_state.as_deref()));
+    let fallbacks = Vec::from_iter(of_rollout.chain(of_probations).map(|fallback| &*fallback.spec));
 
     // Ignore errors: they mean that a service, a volume or another release needs the object.
     for id in secrets_of(deleted).filter(|&id| !fallbacks.iter().any(|spec| secrets_of(spec).any(|used| used == id))) {

@@ -6,7 +6,7 @@ use skep_model::adoption::AdoptionPhase;
 use skep_model::node::NodeRemoval;
 use skep_model::operation::{OperationKind, short_id};
 use skep_model::units::describe_duration;
-use skep_model::{Availability, Node, Operation, OperationId, Timestamp};
+use skep_model::{Availability, Node, Operation, OperationId, Timestamp, UserId};
 use skep_tables::{Key, Tables, Transaction};
 
 use crate::applications::{adoptions, backup_tests, rollout};
@@ -36,6 +36,21 @@ pub(super) fn execute(draft: &mut Draft<'_>, id: OperationId) -> Result<(), Cont
             Err(ControlError::new(ControlErrorKind::Conflict, format!("operation {} has already ended", short_id(id))))
         }
     }
+}
+
+/// Ends the operations that a removed user has started. Those that cannot be undone any more end by themselves.
+pub(super) fn end_operations_of(draft: &mut Draft<'_>, user: UserId) -> Result<(), ControlError> {
+    let Some(name) = draft.base().users.get(user).map(|user| &user.spec.name) else { return Ok(()) };
+    let cause = format!("its user {name} was removed");
+    for header in operations::running(draft.base()).iter().filter(|header| header.author.as_ref() == Some(name)) {
+        let mut attempt = draft.clone();
+        if header.kind == OperationKind::Release {
+            rollout::abandon(draft, header.owner, &cause)?;
+        } else if cancel(&mut attempt, header, &cause).is_ok() {
+            *draft = attempt;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the transaction that stores the headers, or that ends an operation after its deadline.

@@ -75,6 +75,7 @@ pub(super) fn existing_outcome(tables: &Tables, request: RequestId, command: &Co
             let stored = tables.services.get(*id)?;
             service::set_labels(tables, stored.owner, &mut wanted);
             wanted.author = stored.spec.author;
+            wanted.chosen_by.clone_from(&stored.spec.chosen_by);
             done(stored.spec == wanted)
         }
         Command::StartService { id, .. } => done(!tables.services.get(*id)?.stopped),

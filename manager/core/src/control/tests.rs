@@ -407,7 +407,7 @@ fn admin_must_confirm_that_an_application_is_taken_from_its_deployers() {
     lab.pass(60);
     let application = lab.0.tables.applications.by_name("shop").unwrap();
     let newest = crate::queries::releases::releases(&lab.0.tables, application).pop().unwrap();
-    assert!(format!("{:?}", newest.state).contains("is confined, but service shop_web mounts"), "{:?}", newest.state);
+    assert!(format!("{:?}", newest.state).contains("has the same code as in release 2"), "{:?}", newest.state);
 }
 
 #[test]

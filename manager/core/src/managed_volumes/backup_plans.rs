@@ -1,6 +1,5 @@
 //! Gives each volume the plan for backups that its services ask for, unless that would shorten its history (ADR 63).
 
-use skep_model::application::ReleaseReason;
 use skep_model::backup_plan::BackupPlan;
 use skep_model::managed_volume::{CopyState, VolumeCopy};
 use skep_model::service::UpdateState;
@@ -51,9 +50,9 @@ fn granted(volume: &ManagedVolume, requested: &BackupPlan) -> BackupPlan {
 fn is_rolled_back(tables: &Tables, service: &Service) -> bool {
     let state = service.update_status.as_ref().map(|status| status.state);
     let of_application = tables.application(service.owner).is_some_and(|application| {
-        releases(tables, application).last().is_some_and(|newest| {
-            newest.number != application.current || matches!(newest.reason, ReleaseReason::Rollback(_))
-        })
+        releases(tables, application)
+            .last()
+            .is_some_and(|newest| newest.number != application.current || newest.reason.rollback_target().is_some())
     });
     of_application
         || matches!(

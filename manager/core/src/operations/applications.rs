@@ -1,7 +1,7 @@
 //! The headers of the operations on applications and services.
 
 use skep_model::adoption::AdoptionPhase;
-use skep_model::application::{ReleaseReason, ReleaseState, Rollout};
+use skep_model::application::{ReleaseState, Rollout};
 use skep_model::backup_test::{TestPhase, TestRun};
 use skep_model::git::{GitRunState, short_commit};
 use skep_model::operation::Claim::{Exclusive, Shared};
@@ -77,7 +77,7 @@ fn of_rollout(tables: &Tables, application: &Application, rollout: &Rollout) -> 
     };
 
     // A rollback runs no migration, and the earlier code may only work after a restore.
-    if rollout.undoes.is_some() || matches!(release.reason, ReleaseReason::Rollback(_)) {
+    if rollout.undoes.is_some() || release.reason.rollback_target().is_some() {
         header.priority = Priority::Emergency;
         header.claims.insert(Resource::Application(application.id), Shared);
     }
@@ -215,7 +215,7 @@ pub(super) fn result_of_update(tables: &Tables, id: OperationId) -> Option<Opera
         UpdateState::Paused
         | UpdateState::RollbackStarted
         | UpdateState::RollbackPaused
-        | UpdateState::RollbackCompleted => Some(Failed(status.full_message())),
+        | UpdateState::RollbackCompleted => Some(Failed(status.message.clone())),
     }
 }
 

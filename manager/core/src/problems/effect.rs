@@ -38,7 +38,7 @@ pub fn effect(tables: &Tables, problem: &Problem) -> Effect {
                 !service.spec.mode.is_job() && task_counts(tables, service).running == 0
             };
             let Some(service) = tables.services.get(id).filter(is_down) else { return Effect::Other };
-            let routes = service.spec.routes.iter().filter(|route| route.redirect.is_empty());
+            let routes = service.served_routes().filter(|route| route.redirect.is_empty());
             match routes.map(|route| route.address()).collect::<Vec<_>>() {
                 addresses if !addresses.is_empty() => Effect::DomainsDown(addresses),
                 _ if !service.endpoint.ports.is_empty() => Effect::PortDown,

@@ -135,8 +135,12 @@ fn waiting_service_gets_the_cause_of_its_dependency() {
         name: "db".into(),
         ..spec(|task| task.placement.constraints = vec!["node.role==manager".into()])
     });
-    let dependency =
-        Dependency { service: "db".into(), condition: DependencyCondition::ServiceHealthy, optional: false };
+    let dependency = Dependency {
+        service: "db".into(),
+        condition: DependencyCondition::ServiceHealthy,
+        optional: false,
+        restart: false,
+    };
     let spec = ServiceSpec { depends_on: vec![dependency], ..spec(|_| {}) };
     let db = Service::clone(lab.tables.services.by_name("db").unwrap());
     lab.write(vec![Action::Create(

@@ -1,4 +1,4 @@
-//! Decides when the share of status 5xx on a route has risen so much that it is a problem, and when that ends.
+//! Decides when the share of failed requests on a route has risen so much that it is a problem, and when that ends.
 //!
 //! The counts stay on the nodes. The store only has the decision, in [`Service::failing_routes`].
 
@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
-use skep_model::application::ReleaseReason;
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
 use skep_model::route::RouteErrors;
 use skep_model::{Service, Timestamp};
@@ -34,7 +33,7 @@ const RELEASE_WINDOW: Duration = Duration::from_secs(600);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
 pub struct Responses {
     pub all: u64,
-    /// The number of responses with status 5xx.
+    /// The number of requests that have failed: they got status 5xx, or waited too long for a task.
     pub errors: u64,
 }
 
@@ -97,7 +96,7 @@ impl RouteTraffic {
 pub(crate) fn observe(tables: &Tables, tx: &mut Transaction, traffic: &BTreeMap<String, RouteTraffic>) -> Outcome {
     for service in tables.services.iter().filter(|service| !service.removed) {
         let mut failing = BTreeMap::new();
-        for address in service.spec.routes.iter().filter(|_| !service.stopped).map(|route| route.address()) {
+        for address in service.served_routes().filter(|_| !service.stopped).map(|route| route.address()) {
             let before = service.failing_routes.get(&address).copied();
             if let Some(errors) = traffic.get(&address).and_then(|traffic| traffic.judge(before, tx.at)) {
                 failing.insert(address, errors);
@@ -121,7 +120,7 @@ pub(crate) fn problems(tables: &Tables) -> Vec<Problem> {
             evidence: vec![format!("in the hour before, it was {} %", errors.usual_percent)],
             services: vec![name.clone()],
             remedy: format!("See 'skep logs --since 10m {name}' and 'skep route logs --since 10m {}'.", route.host),
-            ..Problem::new(format!("{} % of the requests to {address} get status 5xx", errors.percent))
+            ..Problem::new(format!("{} % of the requests to {address} fail", errors.percent))
         };
         if let Some((application, number)) = suspected_release(tables, service, errors.since) {
             problem.cause += &format!(" since release {number} of {application}");
@@ -139,7 +138,7 @@ fn suspected_release<'a>(tables: &'a Tables, service: &Service, time: Timestamp)
     let release = releases::release(tables, application, application.current)?;
     let created = release.meta.created_at;
     // The first release has nothing to return to, and the rollback of a rollback is the release that was given up.
-    let can_return = release.number > 1 && !matches!(release.reason, ReleaseReason::Rollback(_));
+    let can_return = release.number > 1 && release.reason.rollback_target().is_none();
     (can_return && created <= time && time.since(created) <= RELEASE_WINDOW)
         .then_some((&*application.name, release.number))
 }

@@ -294,17 +294,13 @@ pub(crate) fn ports(
     Ok(ports)
 }
 
-/// Allocates the ports and virtual IPs of a service. Keeps those of `before`, the service's current
-/// endpoint, if possible.
-pub(crate) fn endpoint(
-    tables: &Tables,
-    tx: &mut Transaction,
-    id: ServiceId,
-    before: &Endpoint,
-    spec: &ServiceSpec,
-) -> Result<Endpoint, ControlError> {
+/// Allocates the open ports and the virtual IPs for the spec of a service. Keeps those of its present endpoint, if
+/// possible.
+pub(crate) fn endpoint(tables: &Tables, tx: &mut Transaction, service: &Service) -> Result<Endpoint, ControlError> {
+    let Service { id, spec, endpoint: before, closed_frontends, .. } = service;
     let requested = spec.endpoint_spec.clone().unwrap_or_default();
-    let ports = ports(tables, id, &before.ports, &requested.ports)?;
+    let open = Vec::from_iter(spec.ports().filter(|port| !closed_frontends.contains(&port.frontend())).cloned());
+    let ports = ports(tables, *id, &before.ports, &open)?;
     let mut addresses = AddressAllocator::new(tables);
     if let Some(ingress) = ingress(tables).filter(|_| !ports.is_empty() || !spec.routes.is_empty()) {
         // Two concurrent transactions that claim the same port or route both write the ingress

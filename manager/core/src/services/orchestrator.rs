@@ -42,7 +42,6 @@ use crate::managed_volumes::holds::Holds;
 use crate::plan::wakeup::NextWakeup;
 
 pub use planner::Planner;
-pub(crate) use planner::describe_rollback;
 pub(crate) use reaper::CRASHES_MAX;
 pub(crate) use update_config::overlaps_on_reboot;
 pub(crate) use updater::{resume_rollback, roll_back, start_update};

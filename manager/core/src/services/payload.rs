@@ -240,7 +240,6 @@ mod tests {
                     message: String::new(),
                     obstacle: None,
                     is_automatic_rollback: false,
-                    access_notes: Vec::new(),
                 }),
                 job_status: None,
                 removed: false,
@@ -255,6 +254,7 @@ mod tests {
                 has_no_standbys: false,
                 original_ports: None,
                 failing_routes: Default::default(),
+                closed_frontends: Default::default(),
             });
             if has_old_task {
                 tx.create(task);

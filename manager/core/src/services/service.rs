@@ -5,7 +5,7 @@ use std::sync::Arc;
 use skep_model::container::Privileges;
 use skep_model::managed_volume::VolumeUser;
 use skep_model::owner::{Author, NAMESPACE_LABEL, requested_application};
-use skep_model::service::{Endpoint, UpdateState};
+use skep_model::service::UpdateState;
 use skep_model::spec_error::ServiceSpecError;
 use skep_model::task::Slot;
 use skep_model::{
@@ -13,7 +13,7 @@ use skep_model::{
 };
 use skep_tables::{Tables, Transaction};
 
-use super::{network, service_state};
+use super::{network, previous_version, service_state};
 use crate::access::{confinement, ownership};
 use crate::managed_volumes::choice::{self, CopyChoice, violated_constraint};
 use crate::managed_volumes::{Catalog, mounts};
@@ -21,7 +21,7 @@ use crate::outcome::{ControlError, ControlErrorKind, Outcome};
 use crate::routes;
 use crate::services::allocator::endpoint;
 use crate::services::orchestrator::{resume_rollback, roll_back, start_update};
-use crate::services::references::{check_references, check_rollback};
+use crate::services::references::check_references;
 
 /// Length of a generated service name: the first characters of the service's id.
 const GENERATED_NAME_LEN: usize = 12;
@@ -67,10 +67,11 @@ pub fn create(
             ),
         ));
     }
-    let endpoint = endpoint(tables, tx, id, &Endpoint::default(), &spec)?;
-    ownership::claim_volumes(tables, tx, owner, &spec)?;
-    let paused_routes = routes::pauses_for(tables, owner, &spec, tx.at);
-    tx.create(Service { endpoint, paused_routes, ..Service::new(id, owner, spec, tx.at) });
+    let mut service = Service::new(id, owner, spec, tx.at);
+    service.endpoint = endpoint(tables, tx, &service)?;
+    ownership::claim_volumes(tables, tx, owner, &service.spec)?;
+    service.paused_routes = routes::pauses_for(tables, owner, &service.spec, tx.at);
+    tx.create(service);
     Ok(Outcome::Created(id.to_string()))
 }
 
@@ -166,15 +167,16 @@ pub(crate) fn update(
     let mut service = (**before).clone();
     match change {
         ServiceChange::RollBack => {
-            if service.previous_spec.is_none() || has_failed_previous_spec(&service) {
+            let restored = previous_version::restored_spec(before).filter(|_| !has_failed_previous_spec(before));
+            let Some(restored) = restored else {
                 return Err(ControlError::invalid(format!(
                     "service {} was never updated, or has already rolled itself back: there is nothing to roll back to",
                     service.spec.name
                 )));
-            }
+            };
+            previous_version::check(tables, before, &restored)?;
             service.awaits_dependencies = false;
-            roll_back(tables, &mut service, tx.at, "manually requested rollback");
-            check_rollback(tables, &service.spec)?;
+            roll_back(&mut service, restored, tx.at, "manually requested rollback");
         }
         ServiceChange::Spec(mut spec) => {
             check_same_application(tables, before, &spec)?;
@@ -198,7 +200,7 @@ pub(crate) fn update(
     }
     service.paused_routes = routes::pauses_for(tables, service.owner, &service.spec, tx.at);
     service_state::after_update(before, &mut service, tx.at);
-    service.endpoint = endpoint(tables, tx, id, &before.endpoint, &service.spec)?;
+    service.endpoint = endpoint(tables, tx, &service)?;
     tx.update(service);
     Ok(Outcome::Done)
 }
@@ -297,9 +299,14 @@ fn replace_spec(service: &mut Service, mut spec: ServiceSpec, is_proven: bool, n
     let is_doubtful = state == Some(UpdateState::Paused) || (state == Some(UpdateState::Updating) && !is_proven);
     let last_good = service.previous_spec.take().filter(|_| is_doubtful);
     service.previous_spec = Some(match last_good {
-        Some(ServiceSpec { task_template, endpoint_spec, routes, author, .. }) => {
-            ServiceSpec { task_template, endpoint_spec, routes, author: author.max(spec.author), ..spec.clone() }
-        }
+        Some(ServiceSpec { task_template, endpoint_spec, routes, author, chosen_by, .. }) => ServiceSpec {
+            task_template,
+            endpoint_spec,
+            routes,
+            author: author.max(spec.author),
+            chosen_by,
+            ..spec.clone()
+        },
         None => before.clone(),
     });
     if replaces_tasks {
@@ -308,11 +315,6 @@ fn replace_spec(service: &mut Service, mut spec: ServiceSpec, is_proven: bool, n
         // The task template is unchanged. Reuse the old `Arc`, which existing tasks share, so that
         // the orchestrator can compare templates by pointer.
         spec.task_template = before.task_template.clone();
-        if let Some(status) = &mut service.update_status
-            && (spec.routes != before.routes || spec.ports().ne(before.ports()))
-        {
-            status.access_notes.clear();
-        }
         // An update that is in progress or paused keeps its state.
         if !matches!(state, Some(state) if state.is_in_progress() || state.is_paused()) {
             service.update_status = None;

@@ -62,7 +62,7 @@ fn service_routes(tables: &Tables, service: &Service) -> Option<ServiceRoutes> {
         preview_host: tables.application(service.owner).and_then(|owner| Some(owner.preview.as_ref()?.host.clone())),
         ..with_secrets(tables, route)
     };
-    let routes = service.spec.routes.iter().map(served).collect();
+    let routes = service.served_routes().map(served).collect();
     Some(ServiceRoutes { id: service.id, name: service.spec.name.clone(), routes })
 }
 

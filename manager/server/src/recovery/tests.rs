@@ -50,6 +50,7 @@ fn service(name: &str, change: impl FnOnce(&mut ServiceSpec)) -> Object {
         has_no_standbys: false,
         original_ports: None,
         failing_routes: Default::default(),
+        closed_frontends: Default::default(),
     })
 }
 
@@ -93,7 +94,7 @@ fn only_jobs_that_services_wait_for_run_again() {
     let after = |name: &'static str| {
         let condition = DependencyCondition::ServiceCompletedSuccessfully;
         move |spec: &mut ServiceSpec| {
-            spec.depends_on = vec![Dependency { service: name.into(), condition, optional: false }]
+            spec.depends_on = vec![Dependency { service: name.into(), condition, optional: false, restart: false }]
         }
     };
     let pin = |spec: &mut ServiceSpec| {
@@ -126,6 +127,8 @@ fn release_keeps_its_dates_through_two_recoveries() {
         origin: skep_model::application::Origin::default(),
         reason: skep_model::application::ReleaseReason::Deployment,
         state: ReleaseState::Succeeded,
+        risks: Vec::new(),
+        warnings: [].into(),
         original_meta: None,
     };
     for now in [at(1000), at(2000)] {

@@ -5,7 +5,7 @@ use skep_api_types::application::{ServiceState, ServiceStatus};
 use skep_api_types::git::{Branch, BranchState, Repository};
 use skep_api_types::preview::Preview;
 use skep_manager_core::applications::{git, services_of};
-use skep_model::application::{Application, ReleaseReason, ReleaseState};
+use skep_model::application::{Application, ReleaseState};
 use skep_raft_store::Tables;
 
 use super::parts::{BAD, BUSY, Badge, Charts, GOOD, IDLE, Problems, ServiceTable, Time, WARN};
@@ -66,6 +66,8 @@ struct ReleaseRow {
     changes: String,
     /// The command that has created the release, or the cause of its failure.
     note: String,
+    /// The names of its risks.
+    risks: String,
     /// The release with which it is compared.
     previous: Option<u64>,
     may_return: bool,
@@ -109,13 +111,14 @@ impl<'a> ApplicationPage<'a> {
                     .unwrap_or_default(),
                 previous,
                 may_return: may_change && !is_current && release.state == ReleaseState::Succeeded,
-                note: match (release.state, release.reason) {
-                    (ReleaseState::Failed(failure), _) => {
+                risks: Vec::from_iter(release.risks.iter().map(|risk| risk.id().to_string())).join(" "),
+                note: match release.state {
+                    ReleaseState::Failed(failure) => {
                         failure.problem.map_or(failure.cause, |problem| problem.to_string())
                     }
-                    (_, ReleaseReason::Deployment) => String::new(),
-                    (_, ReleaseReason::Rollback(number)) => format!("rollback to release {number}"),
-                    (_, ReleaseReason::SecretRotation(secret)) => format!("new value of secret {secret}"),
+                    ReleaseState::Deploying | ReleaseState::Succeeded | ReleaseState::Replaced => {
+                        release.reason.describe().unwrap_or_default()
+                    }
                 },
             });
         }

@@ -61,7 +61,7 @@ impl<'a> Row<'a> {
         let release = application.and_then(|application| releases(tables, application).pop());
         let rows = ServiceTable::new(snapshot, services.iter().copied()).rows;
 
-        let routes = services.iter().flat_map(|service| &service.spec.routes);
+        let routes = services.iter().flat_map(|service| service.served_routes());
         let traffic: Vec<_> = routes.filter_map(|route| snapshot.activity.traffic.get(&route.address())).collect();
         let mut responses = Responses::default();
         traffic.iter().for_each(|traffic| responses.add(traffic.last_five_minutes));
@@ -126,7 +126,7 @@ fn warning(snapshot: &Snapshot, services: &[&Arc<Service>]) -> Option<Badge> {
 fn subject(release: &Release) -> &str {
     match release.reason {
         ReleaseReason::Deployment => &release.origin.subject,
-        ReleaseReason::Rollback(_) => "rollback",
+        ReleaseReason::Rollback(_) | ReleaseReason::CodeRollback(_) => "rollback",
         ReleaseReason::SecretRotation(_) => "new value of a secret",
     }
 }

@@ -8,7 +8,7 @@ use askama::Template;
 use askama::filters::HtmlSafe;
 use skep_manager_core::problems::{Effect, TaskCounts, effect, task_counts};
 use skep_model::port::Protocol;
-use skep_model::problem::{Problem, ProblemKey};
+use skep_model::problem::{Problem, ProblemKey, ProblemKind};
 use skep_model::task::Slot;
 use skep_model::{Service, Task, TaskState, Timestamp};
 use skep_raft_store::Tables;
@@ -104,10 +104,13 @@ impl Charts {
     }
 }
 
+/// The name of an application, and the number of the release to which a rollback might end a problem.
+type WayBack = (String, u64);
+
 #[derive(Template)]
 #[template(path = "problems.html")]
 pub(super) struct Problems {
-    shown: Vec<(Tone, Problem)>,
+    shown: Vec<(Tone, Problem, Option<WayBack>)>,
     hidden: usize,
     /// The number of problems whose details are visible without a click.
     pub(super) expanded: usize,
@@ -115,10 +118,18 @@ pub(super) struct Problems {
 
 impl Problems {
     pub(super) fn new(snapshot: &Snapshot, all: impl IntoIterator<Item = Problem>) -> Self {
-        let with_tone = |problem| match effect(&snapshot.tables, &problem) {
-            Effect::Preview => (IDLE, problem),
-            Effect::NotUpdated | Effect::Other => (WARN, problem),
-            _ => (BAD, problem),
+        let with_tone = |problem: Problem| {
+            let effect = effect(&snapshot.tables, &problem);
+            let is_outage =
+                matches!(effect, Effect::DomainsDown(_)) || matches!(problem.key.kind, ProblemKind::RouteErrors(_));
+            let rollback =
+                problem.services.first().filter(|_| is_outage).and_then(|name| rollback_for(&snapshot.tables, name));
+            let tone = match effect {
+                Effect::Preview => IDLE,
+                Effect::NotUpdated | Effect::Other => WARN,
+                _ => BAD,
+            };
+            (tone, problem, rollback)
         };
         let mut all = all.into_iter();
         Self {
@@ -143,6 +154,12 @@ impl Problems {
     pub(super) const fn is_empty(&self) -> bool {
         self.shown.is_empty()
     }
+}
+
+/// Returns the name of a service's application, and the release to which `skep rollback` would return.
+fn rollback_for(tables: &Tables, service: &str) -> Option<WayBack> {
+    let application = tables.application(tables.services.by_name(service)?.owner)?;
+    Some((application.name.clone(), skep_manager_core::applications::default_target(tables, application, false)?))
 }
 
 /// A sentence in which the commands between single quotes are shown as code.

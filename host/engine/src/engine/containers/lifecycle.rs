@@ -10,8 +10,10 @@ use skep_model::{Timestamp, with_causes};
 
 use super::Containers;
 use crate::container::config::{ContainerConfig, InMemoryFile};
+use crate::container::health::with_own_exit_code;
 use crate::container::health::{HealthMonitor, HealthStatus};
 use crate::container::lifecycle::{LifecycleAction, LifecycleEvent};
+use crate::container::program::{CODE_NOT_EXECUTABLE, CODE_NOT_FOUND};
 use crate::container::rootfs::{ContainerDirs, SHUTDOWN_MARKER};
 use crate::container::runtime::RuntimeCli;
 use crate::container::state::{ContainerExit, ContainerState, ExitCause, ExitRecord};
@@ -20,6 +22,7 @@ use crate::engine::container::{Container, ContainerRecord, HealthCheckResult};
 use crate::engine::error::{EngineError, disk_error};
 use crate::engine::links::refresh_links;
 use crate::engine::processes::{parent_pid, start_ticks, wait_process};
+use crate::engine::runtimes::program_failure;
 use crate::engine::runtimes::start_failure;
 use crate::engine::{BUILD_IMAGE, now};
 use crate::sys;
@@ -238,6 +241,7 @@ impl Containers {
     /// Runs the container's health check periodically. Never returns.
     async fn run_health_checks(self: Arc<Self>, container: Arc<Container>, status: HealthStatus) {
         let Some(check) = container.config().health.clone() else { return std::future::pending().await };
+        let command = if check.probes_early { with_own_exit_code(&check.command) } else { check.command.clone() };
         let mut monitor = HealthMonitor::new(check.clone(), status, Instant::now());
         loop {
             tokio::time::sleep(monitor.next_delay(Instant::now())).await;
@@ -245,15 +249,14 @@ impl Containers {
             if container.is_paused() || freezes.is_frozen {
                 continue;
             }
-            let started_at = now();
-            let (code, output) = self.run_check_in(&container, &check.command, check.timeout).await;
+            let result = self.run_check_in(&container, &command, check.timeout).await;
             // The check may have timed out because the container was frozen meanwhile.
-            if code != 0 && container.freezes() != freezes {
+            if result.code != 0 && container.freezes() != freezes {
                 continue;
             }
             let before = monitor.status();
-            monitor.handle_result(code == 0, Instant::now());
-            container.add_probe(HealthCheckResult { started_at, ended_at: now(), code, output }, monitor.failures());
+            monitor.handle_result(result.code == 0, Instant::now());
+            container.add_probe(result, monitor.failures());
             if monitor.status() != before {
                 container.update_running(|running| running.health = monitor.status());
                 // Ignore errors: the next state change saves the health status again.
@@ -271,21 +274,38 @@ impl Containers {
     /// output. The code is -1 if the command could not run, or has timed out.
     pub async fn run_check(&self, name: &str, command: &[String], timeout: Duration) -> (i32, String) {
         match self.table.find(name) {
-            Ok(container) => self.run_check_in(&container, command, timeout).await,
+            Ok(container) => {
+                let HealthCheckResult { code, output, .. } = self.run_check_in(&container, command, timeout).await;
+                (code, output)
+            }
             Err(error) => (-1, with_causes(&error)),
         }
     }
 
-    async fn run_check_in(&self, container: &Arc<Container>, command: &[String], timeout: Duration) -> (i32, String) {
+    async fn run_check_in(
+        &self,
+        container: &Arc<Container>,
+        command: &[String],
+        timeout: Duration,
+    ) -> HealthCheckResult {
+        let started_at = now();
         let start = Instant::now();
-        match self.execs.run_command(container, command, timeout, PROBE_OUTPUT_MAX).await {
+        let result = self.execs.run_command(container, command, timeout, PROBE_OUTPUT_MAX).await;
+        let own_code = match &result {
+            Ok((code, _)) => Some(*code),
+            Err(EngineError::Disk { cause, .. }) => program_failure(cause),
+            Err(_) => None,
+        };
+        let (code, output) = match result {
             Ok((SIGKILL_EXIT_CODE, output)) if start.elapsed() >= timeout => {
                 let details = if output.is_empty() { output } else { format!(": {output}") };
                 (-1, format!("Health check exceeded timeout ({timeout:?}){details}"))
             }
             Ok(result) => result,
             Err(error) => (-1, with_causes(&error)),
-        }
+        };
+        let lacks_program = matches!(own_code, Some(CODE_NOT_FOUND | CODE_NOT_EXECUTABLE));
+        HealthCheckResult { started_at, ended_at: now(), code, output, lacks_program }
     }
 
     /// Returns the result of `check`, or `None` if a backup or a copy has frozen the container before its end.

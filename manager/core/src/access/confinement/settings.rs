@@ -52,6 +52,7 @@ pub(super) fn check_service(tables: &Tables, application: &Application, spec: &S
         volume_policies,
         name: _,
         author: _,
+        chosen_by: _,
         labels: _,
         mode: _,
         update_config: _,

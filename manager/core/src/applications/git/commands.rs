@@ -1,9 +1,10 @@
 //! The commands with which users connect, pause and remove repositories.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use skep_model::git::{GitCheck, GitCredentials, GitRunState, GitSpec};
 use skep_model::owner::Trust;
+use skep_model::risk::RiskId;
 use skep_model::user::{Role, TokenDigest, UserSpec};
 use skep_model::{Application, Extensible, GitSource, GitSourceId, Meta, ObjectKey, Owner, ServiceId, User, UserId};
 
@@ -25,14 +26,14 @@ pub enum GitCommand {
     /// Deploys the head of this branch again, by default that of the main one.
     Retry(Option<String>),
     Check,
-    /// Deploys the failed head of the main branch again, as with `skep up --yes`.
-    Confirm,
+    /// Deploys the failed head of the main branch again, and accepts these risks of it.
+    Confirm(BTreeSet<RiskId>),
 }
 
 impl GitCommand {
     /// Returns whether the deployers of the application may use the command.
     pub(crate) const fn is_for_deployers(&self) -> bool {
-        matches!(self, Self::Pause(_) | Self::Resume | Self::Retry(_) | Self::Check | Self::Confirm)
+        matches!(self, Self::Pause(_) | Self::Resume | Self::Retry(_) | Self::Check | Self::Confirm(_))
     }
 }
 
@@ -67,9 +68,9 @@ pub(crate) fn execute(
             source
         }
         GitCommand::Check => find()?,
-        GitCommand::Confirm => {
+        GitCommand::Confirm(risks) => {
             let mut source = find()?;
-            confirm(&mut source)?;
+            confirm(&mut source, risks)?;
             retry(&mut source, name, None)?;
             source
         }
@@ -174,13 +175,16 @@ pub(crate) fn hold_for_stop(draft: &mut Draft<'_>, service: ServiceId) -> Result
     draft.put(source)
 }
 
-fn confirm(source: &mut GitSource) -> Result<(), ControlError> {
+fn confirm(source: &mut GitSource, risks: BTreeSet<RiskId>) -> Result<(), ControlError> {
     let failed = source.branches.get_mut(&source.spec.branch).filter(|branch| {
         branch.run.as_ref().is_some_and(|run| run.commit == branch.head && matches!(run.state, GitRunState::Failed(_)))
     });
     let branch =
         failed.ok_or_else(|| ControlError::invalid("there is nothing to confirm: the latest commit has not failed"))?;
-    branch.confirmed = Some(branch.head.clone());
+    if branch.confirmed.replace(branch.head.clone()).as_ref() != Some(&branch.head) {
+        branch.accepted_risks.clear();
+    }
+    branch.accepted_risks.extend(risks);
     Ok(())
 }
 

@@ -46,10 +46,7 @@ pub(crate) fn deploy_after_data(
     let source = tables.applications.get(grant.source).ok_or_else(withdrawn)?;
 
     preview.data = PreviewData::Preparing;
-    let user = match principal {
-        Principal::User(id) => Some(id),
-        Principal::Root => None,
-    };
+    let user = principal.user();
     preview.pending = Some(PendingDeployment { user, request: SecretBytes::new(encoding::encode(deployment)) });
     draft.put(application.clone())?;
     temporary::fill(draft, source, application)

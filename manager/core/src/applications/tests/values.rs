@@ -1,7 +1,6 @@
 //! Tests the questions about values that a release would lose or share.
 
 use skep_model::project::UsedValues;
-use skep_model::user::Principal;
 
 use super::*;
 
@@ -36,13 +35,12 @@ fn release_waits_for_a_confirmation_if_it_loses_or_newly_shares_a_value() {
         (("shared", "real"), ("shared", "other"), false),
     ] {
         let mut world = cluster();
-        let confirmed = Deployment { accepts_risks: true, ..with_key(&world, first) };
+        let confirmed = accepting(&world, with_key(&world, first));
         submit(&mut world, confirmed).unwrap();
         finish(&mut world);
-        let risks =
-            dry_run(&world.tables, Principal::Root, &with_key(&world, second), world.now).unwrap().notes.risks.concat();
-        assert_eq!(risks.contains(": KEY."), asks, "{first:?}, then {second:?}: {risks}");
-        assert!(!risks.contains("real"), "{risks}");
+        let risks = dry_run(&world.tables, Principal::Root, &with_key(&world, second), world.now).unwrap().notes.risks;
+        assert_eq!(risks.iter().any(|risk| risk.subject == "KEY"), asks, "{first:?}, then {second:?}: {risks:?}");
+        assert!(!format!("{risks:?}").contains("real"), "{risks:?}");
     }
 }
 
@@ -58,5 +56,5 @@ fn release_asks_before_it_gets_the_values_of_another_environment() {
     submit(&mut world, first).unwrap();
     finish(&mut world);
     let risks = dry_run(&world.tables, Principal::Root, &of(&world, "staging"), world.now).unwrap().notes.risks;
-    assert!(risks.concat().contains("those of the staging environment"), "{risks:?}");
+    assert_eq!(risks[0].id().to_string(), "other-environment:staging");
 }

@@ -18,7 +18,7 @@ fn listening_cluster() -> World {
     world
 }
 
-fn site(image: &str, port: u16) -> Vec<ServiceSpec> {
+fn routed(image: &str, port: u16) -> Vec<ServiceSpec> {
     let config = UpdateConfig { order: UpdateOrder::StartFirst, ..UpdateConfig::ABSENT };
     vec![ServiceSpec { update_config: Some(config), ..with_route(service("api", image), &format!("shop.test:{port}")) }]
 }
@@ -30,16 +30,11 @@ fn timed_up(world: &mut World, services: Vec<ServiceSpec>) -> u64 {
     world.now.since(start).as_secs()
 }
 
-#[track_caller]
-fn check(world: &World, parts: &[&str]) {
-    assert!(parts.iter().all(|part| state(world).contains(part)), "{}", state(world));
-}
-
 #[test]
 fn old_task_serves_until_the_new_one_opens_the_port_of_its_route() {
     let mut world = listening_cluster();
-    up(&mut world, site("22-80", 80));
-    let slow = deployment(&world, site("22", 80));
+    up(&mut world, routed("22-80", 80));
+    let slow = deployment(&world, routed("22", 80));
     submit(&mut world, slow).unwrap();
     watch(&mut world, 250);
     check(&world, &["Deploying; api:22 api:22-80"]);
@@ -54,10 +49,10 @@ fn old_task_serves_until_the_new_one_opens_the_port_of_its_route() {
 #[test]
 fn release_with_a_wrong_port_is_rolled_back() {
     let mut world = listening_cluster();
-    up(&mut world, site("80", 80));
-    assert!(timed_up(&mut world, site("80", 81)) < 20, "a task that has started needs no time");
+    up(&mut world, routed("80", 80));
+    assert!(timed_up(&mut world, routed("80", 81)) < 20, "a task that has started needs no time");
     check(&world, &["at 2;", "port 81); api:80 worker"]);
-    assert!(timed_up(&mut world, site("90", 80)) >= 300);
+    assert!(timed_up(&mut world, routed("90", 80)) >= 300);
     check(&world, &["at 2;", "port 80); api:80 worker"]);
 }
 
@@ -88,7 +83,7 @@ impl Site {
     /// Runs release 2, in which `failed` of 20 requests fail, and then deploys release 3.
     fn released_after(failed: u64) -> Self {
         let mut world = deployed();
-        up(&mut world, site("2", 80));
+        up(&mut world, routed("2", 80));
         watch(&mut world, 310);
         let mut released = Self {
             world,
@@ -98,7 +93,7 @@ impl Site {
             start_page_works: true,
         };
         released.visit(12, many(20 - failed), many(failed));
-        up(&mut released.world, site("3", 80));
+        up(&mut released.world, routed("3", 80));
         watch(&mut released.world, 1);
         released
     }
@@ -132,9 +127,9 @@ impl Site {
 fn release_is_rolled_back_only_if_clearly_more_requests_fail() {
     let of_one_client = |count| Requests { count, only_client: Some([10, 0, 0, 1].into()) };
     for (case, failed_before, periods, served, failed, current) in [
-        ("all fail", 0, 4, many(0), many(20), "at 2;"),
-        ("one page in five fails", 0, 4, many(16), many(4), "at 2;"),
-        ("the only visitor gets errors", 0, 4, many(0), of_one_client(5), "at 2;"),
+        ("all fail", 0, 4, many(0), many(20), "at 4;"),
+        ("one page in five fails", 0, 4, many(16), many(4), "at 4;"),
+        ("the only visitor gets errors", 0, 4, many(0), of_one_client(5), "at 4;"),
         ("a few fail", 0, 20, many(99), many(1), "at 3;"),
         ("about as many have failed before", 4, 20, many(14), many(6), "at 3;"),
         ("an outage has begun before", 20, 20, many(0), many(20), "at 3;"),
@@ -147,7 +142,7 @@ fn release_is_rolled_back_only_if_clearly_more_requests_fail() {
         site.visit(6, many(20), many(0));
         assert!(state(&site.world).starts_with(current), "{case}: {}", state(&site.world));
         let alerts = events(&site.world).concat();
-        assert_eq!(alerts.contains("%), and 0 of 240 before the release"), current == "at 2;", "{case}: {alerts}");
+        assert_eq!(alerts.contains("%), and 0 of 240 before the release"), current == "at 4;", "{case}: {alerts}");
     }
 }
 
@@ -162,18 +157,17 @@ fn requests_do_not_count_while_another_service_is_down() {
     site.visit(2, many(0), many(20));
     check(&site.world, &["at 3;"]);
     site.visit(6, many(0), many(20));
-    check(&site.world, &["at 2;"]);
+    check(&site.world, &["at 4;"]);
 }
 
 #[test]
-fn release_is_not_blamed_for_the_full_disk_of_a_node() {
+fn release_is_not_blamed_for_the_condition_of_a_node() {
     let mut site = Site::released_after(0);
     let worker = site.world.tables.services.by_name("worker").unwrap().id;
     let task = site.world.tables.tasks_of_service(worker).find(|task| task.is_runnable()).unwrap();
     let node = u128::from_be_bytes(task.node_id.unwrap().to_bytes());
 
-    site.world
-        .node(node, |node| node.description.conditions = [(ConditionKind::DiskFull, Condition::default())].into());
+    site.world.node(node, |node| node.description.conditions = [(ConditionKind::Dns, Condition::default())].into());
     site.visit(10, many(0), many(20));
     site.visit(3, many(20), many(0));
     site.world.node(node, |node| node.description.conditions.clear());
@@ -181,7 +175,7 @@ fn release_is_not_blamed_for_the_full_disk_of_a_node() {
     check(&site.world, &["at 3;"]);
 
     site.visit(6, many(0), many(20));
-    check(&site.world, &["at 2;"]);
+    check(&site.world, &["at 4;"]);
 }
 
 #[test]
@@ -189,16 +183,21 @@ fn failed_hotfix_skips_the_release_that_it_should_repair() {
     for hotfix in ["bad", "fails-its-requests"] {
         let mut released = Site::released_after(0);
         released.visit(2, many(0), many(20));
-        up(&mut released.world, site(hotfix, 80));
+        up(&mut released.world, routed(hotfix, 80));
         released.visit(10, many(0), many(20));
-        check(&released.world, &["at 2;", "; api:2 worker"]);
+        check(&released.world, &["at 5;", "; api:2 worker"]);
     }
 
     let mut world = deployed();
     up(&mut world, vec![service("api", "dies-after-20")]);
-    watch(&mut world, 45);
+    world.pass(Duration::from_secs(10));
+    for _ in 0..2 {
+        let task = world.tables.tasks.iter().find(|task| task.is_runnable() && task.service_name == "api").cloned();
+        crash(&mut world, &task.unwrap());
+        world.pass(Duration::from_secs(10));
+    }
     up(&mut world, vec![service("api", "bad")]);
-    check(&world, &["at 1;", "was crashing", "; api:1 worker"]);
+    check(&world, &["at 4;", "was crashing", "; api:1 worker"]);
 }
 
 #[test]
@@ -222,7 +221,7 @@ fn scanner_on_a_quiet_site_neither_causes_nor_prevents_a_rollback() {
     let errors = skep_model::route::RouteErrors { since: world.now, percent: 100, usual_percent: 0 };
     api.failing_routes.insert("shop.test".into(), errors);
     world.write(vec![Action::Update(api.into())]);
-    up(world, site("bad", 80));
+    up(world, routed("bad", 80));
     check(world, &["at 3;", "; api:3 worker"]);
 }
 
@@ -232,9 +231,9 @@ fn service_that_was_crashing_before_does_not_excuse_a_release() {
     up(&mut released.world, vec![service("worker", "dies-after-8")]);
     released.world.pass(Duration::from_secs(3600));
     released.visit(12, many(20), many(0));
-    up(&mut released.world, site("5", 80));
+    up(&mut released.world, routed("5", 80));
     released.visit(10, many(0), many(20));
-    check(&released.world, &["at 4;", "requests to service api have failed"]);
+    check(&released.world, &["at 6;", "requests to service api have failed"]);
 }
 
 #[test]
@@ -260,7 +259,7 @@ fn published_port_is_only_required_if_one_was_open() {
 fn burst_of_errors_does_not_discard_a_release() {
     let mut released = Site::released_after(0);
     released.visit(1, many(0), many(6));
-    up(&mut released.world, site("bad", 80));
+    up(&mut released.world, routed("bad", 80));
     check(&released.world, &["at 3;"]);
 }
 
@@ -269,15 +268,15 @@ fn wrong_port_is_found_before_the_task_has_its_new_route() {
     use crate::services::listening::{Novelty, closed_port};
 
     let mut world = listening_cluster();
-    up(&mut world, site("80", 80));
+    up(&mut world, routed("80", 80));
     let task = world.tables.tasks.iter().find(|task| task.spec.container.image == "80").unwrap();
-    let closed = closed_port(&site("80", 81)[0], None, task, Novelty::Spec, world.now);
+    let closed = closed_port(&routed("80", 81)[0], None, task, Novelty::Spec, world.now);
     assert_eq!(closed.and_then(|closed| closed.port), Some(81));
 }
 
 #[test]
 fn visitors_behind_one_address_count_if_the_start_page_works_for_nobody() {
-    for (start_page_works, current) in [(true, "at 3;"), (false, "at 2;")] {
+    for (start_page_works, current) in [(true, "at 3;"), (false, "at 4;")] {
         let mut released = Site { start_page_fails: true, start_page_works, ..Site::released_after(0) };
         released.visit(8, many(2), Requests { count: 20, only_client: Some([10, 0, 0, 1].into()) });
         check(&released.world, &[current]);
@@ -293,7 +292,7 @@ fn failed_hotfix_does_not_return_to_an_older_release_whose_start_page_fails() {
         watch(&mut released.world, 310);
         released.visit(6, many(0), many(20));
         released.visit(good_periods, many(20), many(0));
-        up(&mut released.world, site("bad", 80));
+        up(&mut released.world, routed("bad", 80));
         check(&released.world, &[expected]);
     }
 }
@@ -303,7 +302,7 @@ fn errors_of_a_failed_release_do_not_prevent_the_next_rollback() {
     let mut released = Site { start_page_fails: true, ..Site::released_after(0) };
     released.visit(4, many(0), many(20));
     released.visit(4, many(0), many(0));
-    check(&released.world, &["at 2;"]);
-    up(&mut released.world, site("bad", 80));
-    check(&released.world, &["at 2;", "; api:2 worker"]);
+    check(&released.world, &["at 4;"]);
+    up(&mut released.world, routed("bad", 80));
+    check(&released.world, &["at 4;", "; api:2 worker"]);
 }

@@ -39,6 +39,7 @@ pub(super) fn deployment(
     services: &[ServiceSpec],
 ) -> Deployment {
     let directory = |path: &&str| ProjectDirectory {
+        digest: None,
         path: (*path).to_owned(),
         has_files: true,
         seed: Some(SEED.into()),
@@ -55,6 +56,7 @@ pub(super) fn deployment(
         services: services.iter().map(request).collect(),
         host_node: host.map(node),
         project: Project {
+            repository: [].into(),
             path: "/p".into(),
             id: String::new(),
             directories: directories.iter().map(directory).collect(),

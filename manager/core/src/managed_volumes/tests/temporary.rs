@@ -15,7 +15,7 @@ use crate::applications::backup_tests::{self, TestCommand};
 use crate::applications::previews::{self, PreviewCommand, PreviewRequest, SettingsChange};
 
 fn after(service: &str, condition: DependencyCondition) -> Vec<Dependency> {
-    vec![Dependency { service: service.into(), condition, optional: false }]
+    vec![Dependency { service: service.into(), condition, optional: false, restart: false }]
 }
 
 /// Returns a cluster with a backup of the application `shop`: a database, a migration and a web server.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use skep_model::alert::AlertReceiver;
-use skep_model::application::{Application, Release, ReleaseReason, ReleaseState};
+use skep_model::application::{Application, Release, ReleaseState};
 use skep_model::git::{GitRunState, short_commit};
 use skep_model::history::{EventKind, HistoryEvent, ReleaseSwitch};
 use skep_model::problem::ProblemSubject;
@@ -281,12 +281,8 @@ impl<'a> Recorder<'a> {
 
 fn describe_release(application: &str, release: &Release) -> String {
     let origin = &release.origin;
-    let reason = match &release.reason {
-        ReleaseReason::Deployment if origin.subject.is_empty() => String::new(),
-        ReleaseReason::Deployment => format!(": {}", origin.subject),
-        ReleaseReason::Rollback(number) => format!(": rollback to release {number}"),
-        ReleaseReason::SecretRotation(secret) => format!(": new value of secret {secret}"),
-    };
+    let subject = release.reason.describe().unwrap_or_else(|| origin.subject.clone());
+    let reason = if subject.is_empty() { subject } else { format!(": {subject}") };
     let user = if origin.user.is_empty() { String::new() } else { format!(" by {}", origin.user) };
     format!("release {} of {application}{user}{reason}", release.number)
 }
@@ -329,7 +325,7 @@ fn describe_service(old: Option<&Service>, new: &Service) -> Vec<(EventKind, Str
         events.push((EventKind::Change, format!("the maintenance page of {address} ended")));
     }
     for (address, errors) in new.failing_routes.iter().filter(|(it, _)| !old.failing_routes.contains_key(*it)) {
-        events.push((EventKind::Failure, format!("{} % of the requests to {address} got status 5xx", errors.percent)));
+        events.push((EventKind::Failure, format!("{} % of the requests to {address} failed", errors.percent)));
     }
     for address in old.failing_routes.keys().filter(|address| !new.failing_routes.contains_key(*address)) {
         events.push((EventKind::Alert, format!("the errors of {address} ended")));

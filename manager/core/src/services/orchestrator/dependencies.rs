@@ -1,17 +1,40 @@
-//! Delays services until the services that they depend on are ready.
+//! Delays services until the services that they depend on are ready, and stops them in the opposite order.
 //!
 //! The delay applies to the first tasks of a service, each run of a job, and the start of an
 //! update. Tasks that replace others never wait, so that a failure of one service cannot keep
 //! others from recovering.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use skep_model::service::{Dependency, DependencyCondition, UpdateState};
 use skep_model::task::{FailureKind, RestartCondition};
-use skep_model::{Service, ServiceMode, Task, TaskState};
-use skep_tables::Tables;
+use skep_model::{Service, ServiceMode, Task, TaskState, Timestamp};
+use skep_tables::{Key, Tables};
 
+use super::NextWakeup;
 use super::service_plan::is_dirty;
+
+/// The longest time for which a removed service keeps running for the removed services that depend on it.
+const DEPENDENTS_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Returns the removed services that depend on `service`.
+pub(super) fn leaving_dependents<'a>(
+    tables: &'a Tables,
+    service: &'a Service,
+) -> impl Iterator<Item = &'a Arc<Service>> {
+    let depends =
+        |other: &Service| other.spec.depends_on.iter().any(|dependency| dependency.service == service.spec.name);
+    tables.services.find(Key::Owner(service.owner)).filter(move |other| other.removed && depends(other))
+}
+
+/// Returns whether a removed service has to keep running, because a service that depends on it is still stopping.
+pub(super) fn awaits_dependents(tables: &Tables, service: &Service, now: Timestamp, wakeup: &mut NextWakeup) -> bool {
+    let mut tasks = leaving_dependents(tables, service).flat_map(|other| tables.tasks_of_service(other.id));
+    // A running task with an error is on a node that is down.
+    tasks.any(|task| task.status.state == TaskState::Running && task.status.error.is_empty())
+        && !wakeup.has_passed(service.meta.updated_at, DEPENDENTS_TIMEOUT, now)
+}
 
 /// Returns a message that names the dependency for which `service` waits, or `None` if the service
 /// does not wait.
@@ -180,7 +203,7 @@ mod tests {
     /// Creates a simulated cluster with a service that depends on the service `db`, which does not
     /// exist yet.
     fn world(condition: DependencyCondition, optional: bool) -> World {
-        let dependency = Dependency { service: "db".into(), condition, optional };
+        let dependency = Dependency { service: "db".into(), condition, optional, restart: false };
         World::new(2, ServiceSpec { depends_on: vec![dependency], ..replicated(1) })
     }
 
@@ -295,7 +318,7 @@ mod tests {
         world.write(vec![Action::Update(Service { job_status, ..other }.into())]);
         world.outcome = |_| TaskState::Running;
         world.update(|spec| spec.force_update = 1);
-        world.pass(std::time::Duration::from_secs(60));
+        world.pass(Duration::from_secs(60));
         let message = |world: &World| world.service().update_status.clone().unwrap().message;
         let running = |world: &World| {
             let tasks = world.tables.tasks_of_service(world.service().id).filter(|task| task.is_runnable());
@@ -303,7 +326,7 @@ mod tests {
         };
         assert_eq!((message(&world).as_str(), running(&world)), ("waits until db has completed", vec![0]));
         world.outcome = |task| if task.service_id == OTHER { TaskState::Complete } else { TaskState::Running };
-        world.pass(std::time::Duration::from_secs(60));
+        world.pass(Duration::from_secs(60));
         assert_eq!((message(&world).as_str(), running(&world)), ("update completed", vec![1]));
     }
 
@@ -356,11 +379,11 @@ mod tests {
         world.settle();
         assert_eq!(live_tasks(&world), [(0, TaskState::Ready)], "the restart delay applies");
         world.outcome = |task| if task.service_id == OTHER { TaskState::Complete } else { TaskState::Running };
-        world.pass(std::time::Duration::from_secs(60));
+        world.pass(Duration::from_secs(60));
         assert_eq!(live_tasks(&world), [(0, TaskState::Running)]);
 
         run_job_again(&mut world);
-        world.pass(std::time::Duration::from_secs(60));
+        world.pass(Duration::from_secs(60));
         assert_eq!(live_tasks(&world), [(1, TaskState::Running)]);
     }
 }

@@ -21,6 +21,8 @@ pub struct ServiceForecast {
     pub started: BTreeMap<String, u64>,
     /// The reason why a task will not get a node. Empty if all tasks fit.
     pub problem: String,
+    /// Whether the service has no running task for a moment, between its old and its new tasks.
+    pub pauses: bool,
 }
 
 /// Returns the forecast for each of `services`, by name.
@@ -29,10 +31,15 @@ pub(crate) fn forecast(
     services: &BTreeSet<ServiceId>,
     now: Timestamp,
 ) -> BTreeMap<String, ServiceForecast> {
-    let (tables, is_complete) = settle(before, services, now);
+    let runs = |tables: &Tables, id| tables.tasks_of_service(id).any(|task| task.status.state == TaskState::Running);
+    let mut paused = BTreeSet::new();
+    let (tables, is_complete) = settle_with(before, services, now, &mut |tables| {
+        paused.extend(services.iter().copied().filter(|&id| runs(before, id) && !runs(tables, id)));
+    });
     let mut forecasts = BTreeMap::new();
     for service in services.iter().filter_map(|&id| tables.services.get(id)) {
         let mut forecast = compare(before, &tables, service);
+        forecast.pauses = paused.contains(&service.id) && runs(&tables, service.id) && !service.spec.mode.is_job();
         if !is_complete && forecast.problem.is_empty() {
             "the update has too many steps to predict all of them".clone_into(&mut forecast.problem);
         }
@@ -79,7 +86,17 @@ pub(crate) fn after_drain(before: &Tables, node: &Node, now: Timestamp) -> Table
 }
 
 /// Runs the orchestrator on a copy of the state. Also returns whether it has come to an end.
-fn settle(before: &Tables, services: &BTreeSet<ServiceId>, mut now: Timestamp) -> (Tables, bool) {
+fn settle(before: &Tables, services: &BTreeSet<ServiceId>, now: Timestamp) -> (Tables, bool) {
+    settle_with(before, services, now, &mut |_| {})
+}
+
+/// Like [`settle`], and passes the state after each step to `observe`.
+fn settle_with(
+    before: &Tables,
+    services: &BTreeSet<ServiceId>,
+    mut now: Timestamp,
+    observe: &mut dyn FnMut(&Tables),
+) -> (Tables, bool) {
     let mut tables = before.clone();
     let mut planner = Planner::default();
     let mut is_complete = false;
@@ -94,6 +111,7 @@ fn settle(before: &Tables, services: &BTreeSet<ServiceId>, mut now: Timestamp) -
         if tables.apply_to_copy(reports).is_err() {
             break;
         }
+        observe(&tables);
         let mut updates = services.iter().filter_map(|&id| tables.services.get(id)?.update_status.as_ref());
         match planned.next_run.filter(|_| updates.any(|update| update.state.is_in_progress())) {
             _ if !is_idle => {}

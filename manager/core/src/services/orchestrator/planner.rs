@@ -224,7 +224,7 @@ fn only_recounts_nodes(tables: &Tables, action: &Action) -> bool {
 /// update the same network only once.
 fn rollback_plan(cluster: &ClusterSnapshot<'_>, before: &Service, mut after: Arc<Service>) -> Plan {
     let mut transaction = Transaction::new(cluster.now);
-    let endpoint = allocator::endpoint(cluster.tables, &mut transaction, after.id, &before.endpoint, &after.spec);
+    let endpoint = allocator::endpoint(cluster.tables, &mut transaction, &after);
     let service = Arc::make_mut(&mut after);
     match endpoint {
         Ok(endpoint) => service.endpoint = endpoint,
@@ -259,13 +259,12 @@ fn announce_rollback(tables: &Tables, tx: &mut Transaction, before: &Service, af
 }
 
 /// Describes the automatic rollback of a single service. `version` makes the problem's key unique.
-pub(crate) fn describe_rollback(service: &Service, version: u64) -> Problem {
+fn describe_rollback(service: &Service, version: u64) -> Problem {
     let name = &service.spec.name;
     Problem {
         key: ProblemKey::new(ProblemSubject::Service(service.id), ProblemKind::Rollback(version)),
         title: format!("the update of service {name} has failed, and was rolled back"),
         cause: "its new tasks did not work".to_owned(),
-        evidence: service.update_status.iter().flat_map(|status| status.access_notes.clone()).collect(),
         remedy: format!("Read the log with 'skep logs {name}'."),
         services: vec![name.clone()],
         ..Problem::default()

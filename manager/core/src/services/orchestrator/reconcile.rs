@@ -24,7 +24,9 @@ pub(super) fn reconcile_service(
     plan.mark_orphans(cluster);
     plan.stop_held_tasks(cluster);
     if plan.service.removed {
-        plan.changes.iter_mut().for_each(|change| change.advance_desired_state(TaskState::Remove));
+        if !dependencies::awaits_dependents(cluster.tables, &plan.service, cluster.now, wakeup) {
+            plan.changes.iter_mut().for_each(|change| change.advance_desired_state(TaskState::Remove));
+        }
     } else if let Some(schedule) = plan.service.spec.schedule.clone() {
         check_dependencies(plan, cluster);
         schedule::reconcile(plan, &schedule, cluster, ids, wakeup);

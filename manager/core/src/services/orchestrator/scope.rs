@@ -290,8 +290,10 @@ pub(super) fn awaited_events(tables: &Tables, service: &Service, changes: &[Task
         .iter()
         .filter(|_| service.awaits_dependencies)
         .map(|dependency| dependency.service.as_str());
+    let dependents = service.removed.then(|| super::dependencies::leaving_dependents(tables, service));
+    let dependents = dependents.into_iter().flatten().map(|other| other.spec.name.as_str());
     let names: BTreeSet<&str> =
-        dependencies.chain(origin).chain(tasks().flat_map(|task| task.spec.providers())).collect();
+        dependencies.chain(dependents).chain(origin).chain(tasks().flat_map(|task| task.spec.providers())).collect();
     let events = events.into_iter().filter_map(|(is_awaited, event)| is_awaited.then_some(event));
     events.chain(names.into_iter().map(|name| Event::Service(name.to_lowercase()))).collect()
 }

@@ -42,7 +42,9 @@ pub(crate) fn replicated(replicas: u64) -> ServiceSpec {
 }
 
 pub(super) fn with_update(replicas: u64, config: UpdateConfig) -> ServiceSpec {
-    ServiceSpec { update_config: Some(config), ..replicated(replicas) }
+    let mut spec = ServiceSpec { update_config: Some(config), ..replicated(replicas) };
+    std::sync::Arc::make_mut(&mut spec.task_template).container.image = "web".into();
+    spec
 }
 
 #[test]
@@ -317,8 +319,7 @@ fn constraint_that_no_node_meets_is_rolled_back_without_stopping_a_task() {
     world.pass(Duration::from_secs(60));
     assert_eq!(world.tables.tasks.iter().filter(|task| task.is_runnable() && task.running_since.is_some()).count(), 3);
     let now = world.now;
-    let tables = world.tables.clone();
-    world.change(|service| drop(super::roll_back(&tables, service, now, "requested")));
+    world.change(|service| super::roll_back(service, service.previous_spec.clone().unwrap(), now, "requested"));
     world.pass(Duration::from_secs(60));
     assert_eq!(
         (world.running().as_str(), world.update_state()),

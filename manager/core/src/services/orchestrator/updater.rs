@@ -8,12 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_model::container::MountKind;
+use skep_model::container::{Mount, MountKind};
+use skep_model::port::PortConfig;
 use skep_model::resources::Resources;
 use skep_model::service::{FailureAction, UpdateConfig, UpdateObstacle, UpdateOrder, UpdateState, UpdateStatus};
 use skep_model::task::{RestartCondition, Slot};
 use skep_model::{Service, ServiceSpec, Task, TaskState, Timestamp};
-use skep_tables::{Tables, Transaction};
+use skep_tables::Transaction;
 
 use super::readiness::has_health_check;
 use super::restart::{assign_global_task, may_restart};
@@ -25,8 +26,7 @@ use crate::access::confinement;
 use crate::managed_volumes::mounts::uses_local_volumes;
 use crate::outcome::ControlError;
 use crate::services::listening::{Novelty, PortNeed, START_TIME, closed_port, closed_route_port};
-use crate::services::references::check_rollback;
-use crate::services::restrictions::{self, AccessNote};
+use crate::services::previous_version;
 
 /// The progress of an update.
 #[derive(Default)]
@@ -152,7 +152,6 @@ pub(super) fn start(service: &mut Service, now: Timestamp, state: UpdateState, m
         message: message.to_owned(),
         obstacle: None,
         is_automatic_rollback: false,
-        access_notes: Vec::new(),
     });
 }
 
@@ -214,7 +213,7 @@ fn measure_progress(
             (false, None) if new.is_empty() && has_completed => progress.to_stop.push(slot),
             (false, None) if new.is_empty() && has_failed => match config.order {
                 UpdateOrder::StartFirst if old.iter().any(runs) => progress.still_on_old_task.push(slot),
-                UpdateOrder::StopFirst if old.iter().any(|task| awaits_image(plan, task)) => {
+                UpdateOrder::StopFirst if old.iter().any(|task| awaits_preparation(plan, task)) => {
                     progress.still_on_old_task.push(slot)
                 }
                 // The restart policy will replace the failed new task. The update goes on without
@@ -342,38 +341,27 @@ fn handle_failure(
         set_status_with(plan, cluster, UpdateState::Completed, &message, Some(UpdateObstacle::FailedMoves));
         return true;
     }
-    let restored = restored_spec(cluster.tables, &plan.service);
-    let rollback_error = restored.and_then(|(spec, _)| check_automatic_rollback(cluster, &plan.service, &spec).err());
-    match (config.failure_action, rolling_back) {
-        (FailureAction::Rollback, false) if rollback_error.is_some() => {
-            let rollback_error = rollback_error.map(|error| error.to_string()).unwrap_or_default();
-            let message = format!("update paused: {reason}, and a rollback is not possible: {rollback_error}");
-            set_status(plan, cluster, UpdateState::Paused, &message);
-            true
-        }
-        (FailureAction::Continue, _) => false,
-        (FailureAction::Rollback, false) if plan.service.previous_spec.is_some() => {
-            let service = Arc::make_mut(&mut plan.service);
-            let notes = roll_back(cluster.tables, service, cluster.now, &format!("update rolled back: {reason}"));
-            if let Some(status) = &mut service.update_status {
-                status.is_automatic_rollback = true;
-                // Unlike with `service rollback`, there is no response that could carry the notes.
-                status.access_notes = notes.iter().map(ToString::to_string).collect();
-                if !notes.is_empty() {
-                    status.access_notes.push("To change that, update the service.".to_owned());
+    match (config.failure_action, rolling_back, previous_version::restored_spec(&plan.service)) {
+        (FailureAction::Continue, ..) => return false,
+        (_, true, _) => set_status(plan, cluster, UpdateState::RollbackPaused, &format!("rollback paused: {reason}")),
+        (FailureAction::Rollback, false, Some(restored)) => {
+            match check_automatic_rollback(cluster, &plan.service, &restored) {
+                Ok(()) => {
+                    let service = Arc::make_mut(&mut plan.service);
+                    roll_back(service, restored, cluster.now, &format!("update rolled back: {reason}"));
+                    service.update_status.iter_mut().for_each(|status| status.is_automatic_rollback = true);
+                }
+                Err(error) => {
+                    let message = format!("update paused: {reason}, and a rollback is not possible: {error}");
+                    set_status(plan, cluster, UpdateState::Paused, &message);
                 }
             }
-            true
         }
-        (_, true) => {
-            set_status(plan, cluster, UpdateState::RollbackPaused, &format!("rollback paused: {reason}"));
-            true
-        }
-        (FailureAction::Pause | FailureAction::Rollback, false) => {
+        (FailureAction::Pause | FailureAction::Rollback, false, _) => {
             set_status(plan, cluster, UpdateState::Paused, &format!("update paused: {reason}"));
-            true
         }
     }
+    true
 }
 
 /// Fails if the store would refuse the plan in which a service returns to its previous spec.
@@ -382,25 +370,16 @@ fn check_automatic_rollback(
     service: &Service,
     previous: &ServiceSpec,
 ) -> Result<(), ControlError> {
-    check_rollback(cluster.tables, previous)?;
+    previous_version::check(cluster.tables, service, previous)?;
     let mut transaction = Transaction::new(cluster.now);
     transaction.update(Service { spec: previous.clone(), ..service.clone() });
     confinement::check(cluster.tables, &transaction).map_err(ControlError::forbidden)
 }
 
-/// Returns the previous spec, with the settings that a rollback does not undo, and the notes about access.
-fn restored_spec(tables: &Tables, service: &Service) -> Option<(ServiceSpec, Vec<AccessNote>)> {
-    let (mut previous, notes) = restrictions::previous_spec(tables, service)?;
-    previous.keep_scaled_replicas(service.spec.mode);
-    Some((previous, notes))
-}
-
-/// Restores the previous spec and starts a rollback to it. Returns the notes about access.
-pub(crate) fn roll_back(tables: &Tables, service: &mut Service, now: Timestamp, message: &str) -> Vec<AccessNote> {
-    let Some((restored, notes)) = restored_spec(tables, service) else { return Vec::new() };
+/// Gives a service the spec `restored`, and starts a rollback to it.
+pub(crate) fn roll_back(service: &mut Service, restored: ServiceSpec, now: Timestamp, message: &str) {
     service.previous_spec = Some(std::mem::replace(&mut service.spec, restored));
     start(service, now, UpdateState::RollbackStarted, message);
-    notes
 }
 
 fn set_status(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>, state: UpdateState, message: &str) {
@@ -422,7 +401,6 @@ fn set_status_with(
         message: message.to_owned(),
         obstacle,
         is_automatic_rollback: before.is_some_and(|status| status.is_automatic_rollback),
-        access_notes: before.map(|status| status.access_notes.clone()).unwrap_or_default(),
     });
     if plan.service.update_status != status {
         let service = Arc::make_mut(&mut plan.service);
@@ -529,9 +507,11 @@ fn replace_tasks(
         live.map(|change| (change.task.slot, change.task.status.listening_ports.clone())).collect();
     let mut to_stop: BTreeSet<Slot> = batch.ready.iter().copied().collect();
     let desired = match order {
-        // The new task is prepared while the old one stops, or before that if it needs another image.
+        // The new task is prepared while the old one stops, or before that if its preparation may fail.
         UpdateOrder::StopFirst => {
-            for change in plan.changes.iter().filter(|change| change.is_live() && awaits_image(plan, &change.task)) {
+            for change in
+                plan.changes.iter().filter(|change| change.is_live() && awaits_preparation(plan, &change.task))
+            {
                 to_stop.remove(&change.task.slot);
             }
             TaskState::Ready
@@ -555,12 +535,20 @@ fn replace_tasks(
     }
 }
 
-/// Returns whether an old task runs until its replacement has got its images, which may turn out to be impossible.
-fn awaits_image(plan: &ServicePlan, old: &Task) -> bool {
+/// Returns whether an old task runs until its node has prepared the replacement. That may turn out to be impossible, because
+/// of an image, the options of a volume, a directory or a port of the host.
+fn awaits_preparation(plan: &ServicePlan, old: &Task) -> bool {
     let new = &plan.service.spec.task_template;
-    let has_other_images = !Arc::ptr_eq(&old.spec, new) && !old.spec.images().eq(new.images());
+    let needs_check = |mount: &Mount| {
+        let has_options = mount.volume_options.as_ref().is_some_and(|options| options.driver_config.is_some());
+        (has_options || mount.kind == MountKind::Bind) && !old.spec.container.mounts.contains(mount)
+    };
+    let is_new_port = |port: &PortConfig| old.ports.iter().all(|other| other.frontend() != port.frontend());
+    let has_other_needs = plan.service.spec.host_ports().any(is_new_port)
+        || !Arc::ptr_eq(&old.spec, new)
+            && (!old.spec.images().eq(new.images()) || new.container.mounts.iter().any(needs_check));
     // The node to which a task moves may not have the images either.
-    old.status.state == TaskState::Running && (has_other_images || plan.service.moving.contains(&old.id))
+    old.status.state == TaskState::Running && (has_other_needs || plan.service.moving.contains(&old.id))
 }
 
 fn stop_live(plan: &mut ServicePlan, slots: &BTreeSet<Slot>) {
@@ -574,7 +562,7 @@ fn stop_live(plan: &mut ServicePlan, slots: &BTreeSet<Slot>) {
 ///
 /// This is necessary in four cases:
 ///
-/// - The old task was kept until the new one has its images.
+/// - The old task was kept until the new one is prepared.
 /// - The old task was kept for lack of room, and now there is room or the new task has a node.
 /// - A rollback restores the spec of a task that was prepared but not yet started.
 /// - The new task needs the old task's port or memory, and the user then switches the update from
@@ -600,7 +588,7 @@ fn replace_by_prepared_tasks(plan: &mut ServicePlan, room: &mut Room<'_>, order:
                 && plan.changes[new].task.status.state < TaskState::Assigned;
             match order {
                 UpdateOrder::StartFirst => plan.changes[new].advance_desired_state(TaskState::Running),
-                UpdateOrder::StopFirst if is_preparing && awaits_image(plan, &old.task) => {}
+                UpdateOrder::StopFirst if is_preparing && awaits_preparation(plan, &old.task) => {}
                 UpdateOrder::StopFirst if needs_room && !room.claim_in_place_of(&plan.service, &old.task) => {}
                 UpdateOrder::StopFirst => plan.changes[at].advance_desired_state(TaskState::Shutdown),
             }

@@ -64,7 +64,7 @@ fn random_spec(random: &mut StdRng) -> ServiceSpec {
                 spec.depends_on = vec![Dependency {
                     service: other.clone(),
                     condition: DependencyCondition::ServiceHealthy,
-                    optional: false,
+                    ..Dependency::default()
                 }]
             }
             10 => {

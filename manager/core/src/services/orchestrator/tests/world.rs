@@ -105,7 +105,9 @@ impl World {
                 task.running_since = Some(self.now);
                 (self.on_start)(&mut task);
             }
-            actions.push(Action::Update(task.into()));
+            if task.status.state != state {
+                actions.push(Action::Update(task.into()));
+            }
         }
         let busy = !actions.is_empty();
         if busy {
@@ -150,7 +152,6 @@ impl World {
                 message: String::new(),
                 obstacle: None,
                 is_automatic_rollback: false,
-                access_notes: Vec::new(),
             });
         });
     }

@@ -2,51 +2,44 @@
 
 use std::collections::BTreeSet;
 
+use skep_model::ServiceSpec;
 use skep_model::application::ApplicationSpec;
 use skep_model::project::UsedValues;
-use skep_model::{Application, ServiceSpec};
-use skep_tables::Tables;
+use skep_model::risk::{Risk, RiskKind};
 
-use crate::queries::releases::release;
-
-/// Returns a few sentences for each change of values that the user has to confirm. They contain no value.
-pub(super) fn risks(tables: &Tables, application: &Application, spec: &ApplicationSpec) -> Vec<String> {
-    let Some(new) = &spec.values else { return Vec::new() };
-    let old = release(tables, application, application.current).and_then(|current| current.spec.values.as_ref());
-    let name = &application.name;
+/// Returns the risks for the values of the application `name`.
+pub(super) fn risks(name: &str, running: &ApplicationSpec, next: &ApplicationSpec) -> Vec<Risk> {
+    let Some(new) = &next.values else { return Vec::new() };
+    let old = running.values.as_ref();
     let mut risks = Vec::new();
 
     if let Some((was, is)) = old.and_then(|old| old.environment.as_ref()).zip(new.environment.as_ref())
         && was != is
     {
-        risks.push(format!("{name} runs with the values of the {was} environment, and would get those of the {is} environment. Check -p and --env."));
+        let sentence =
+            format!("{name} has the values of the {was} environment, and gets those of the {is} environment.");
+        risks.push(Risk::new(RiskKind::OtherEnvironment, is, sentence));
     }
 
     let mut lost: BTreeSet<String> = BTreeSet::new();
     if let Some(old) = old {
         lost.extend(&old.given & &new.missing);
-        lost.extend(old.given_files.intersection(&new.missing_files).map(|file| format!("those in {file}")));
+        for file in old.given_files.intersection(&new.missing_files) {
+            risks.push(Risk::new(RiskKind::LostValue, file, format!("The variables in {file} lose their values.")));
+        }
     }
-    for service in &spec.services {
-        if let Some(running) = tables.service_of(application.owner(), &service.spec.name) {
+    for service in &next.services {
+        if let Some(running) = running.service(&service.spec.name) {
             lost.extend(lost_in_service(&running.spec, &service.spec, old, new));
         }
     }
-    if !lost.is_empty() {
-        risks.push(format!(
-            "The running release of {name} has values for variables that are now empty or not set: {}. Is a file such \
-             as .env missing? A push only has the files in the repository: see 'skep secret seal'.",
-            list(&lost)
-        ));
+    for variable in lost {
+        risks.push(Risk::new(RiskKind::LostValue, &variable, format!("The variable {variable} loses its value.")));
     }
 
-    let shared = list(new.shared.iter().filter(|value| old.is_none_or(|old| !old.shared.contains(*value))));
-    if !shared.is_empty() {
-        risks.push(format!(
-            "{name} would get the same values as the main application for: {shared}. It could then use the data or the \
-             accounts of production. Put its own values into files that end with the name of its environment, such as \
-             .env.staging or password.txt.staging."
-        ));
+    for value in new.shared.iter().filter(|value| old.is_none_or(|old| !old.shared.contains(*value))) {
+        let sentence = format!("{name} gets the same value as the main application for {value}.");
+        risks.push(Risk::new(RiskKind::SharedValue, value, sentence));
     }
     risks
 }
@@ -75,8 +68,4 @@ fn lost_in_service(
 fn value<'a>(spec: &'a ServiceSpec, name: &str) -> Option<&'a str> {
     let mut entries = spec.task_template.container.env.iter();
     entries.find_map(|entry| entry.strip_prefix(name)?.strip_prefix('=')).filter(|value| !value.is_empty())
-}
-
-fn list<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
-    names.into_iter().map(String::as_str).collect::<Vec<_>>().join(", ")
 }

@@ -1,0 +1,307 @@
+//! Returns an application to an earlier release, or only to its code, for a user or after a failure (ADR 98).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use skep_model::application::{
+    ApplicationService, ApplicationSpec, AutomaticRollback, Fallback, Origin, ReleaseFailure, ReleaseReason,
+    ReleaseState, Rollout, TIMEOUT_DEFAULT,
+};
+use skep_model::risk::{Risk, RiskKind};
+use skep_model::units::Nanos;
+use skep_model::{Application, Release, ReleaseId, Service};
+use skep_tables::Tables;
+
+use super::deployment::{NewRelease, start_release};
+use super::request::RolloutOptions;
+use super::services::{self, Direction};
+use crate::access::confinement;
+use crate::outcome::ControlError;
+use crate::plan::draft::Draft;
+use crate::queries::releases::{release, releases, services_of};
+use crate::risks::{self, Change, Source};
+use crate::services::service_state;
+
+/// Creates the release `id`, which returns to release `to`. For the default, see [`default_target`]. A rollback replaces
+/// any unfinished release. The caller must discard the changes unless the risks of the returned release allow them.
+pub(crate) fn roll_back(
+    draft: &mut Draft<'_>,
+    id: ReleaseId,
+    name: &str,
+    to: Option<u64>,
+    options: &RolloutOptions,
+) -> Result<Arc<Release>, ControlError> {
+    let tables = draft.base();
+    let application = tables.applications.by_name(name).ok_or_else(|| ControlError::not_found("application", name))?;
+    let number = to.or_else(|| default_target(tables, application, options.code_only));
+    let Some(target) = number.and_then(|number| release(tables, application, number)) else {
+        let missing = to.map_or_else(|| "earlier successful release".to_owned(), |number| format!("release {number}"));
+        return Err(ControlError::invalid(format!(
+            "application {name} has no {missing}: see 'skep releases -p {name}'"
+        )));
+    };
+
+    let running = services::running_spec(tables, application);
+    let (reason, wanted) = if options.code_only {
+        (ReleaseReason::CodeRollback(target.number), with_code_of(&running, &target.spec, |_| true))
+    } else {
+        (ReleaseReason::Rollback(target.number), ApplicationSpec::clone(&target.spec))
+    };
+    let services = return_to(draft, application, &wanted)?;
+    let spec = services::snapshot(draft.tables(), application, &[&wanted]);
+    let mut risks = find_risks(draft, application, &running, &spec);
+    risks::accept(&mut risks, &options.accepted);
+
+    let origin = Origin { user: options.origin.user.clone(), ..target.origin.clone() };
+    let new = NewRelease { id, spec, reason, services, risks };
+    start_release(draft, application, new, &RolloutOptions { origin, ..options.clone() })?;
+    Ok(draft.tables().releases.get(id).expect("the release was just created").clone())
+}
+
+/// Returns the last successful release before the one that runs. A rollback counts as the release that it has restored,
+/// so each further rollback of the same kind goes further back, and never to a release that one has left.
+#[must_use]
+pub fn default_target(tables: &Tables, application: &Application, code_only: bool) -> Option<u64> {
+    let all = releases(tables, application);
+    let find = |number: u64| release(tables, application, number);
+    let mut original = application.current;
+    while let Some(rollback) = find(original)
+        && let Some(to) = rollback.reason.rollback_target()
+        && (code_only || rollback.reason == ReleaseReason::Rollback(to))
+    {
+        // The user repeats a command that has not ended.
+        if rollback.state == ReleaseState::Deploying {
+            return Some(to);
+        }
+        original = to;
+    }
+
+    let was_left = |number: u64| {
+        let mut later =
+            all.iter().filter(|other| other.number > number && !matches!(other.state, ReleaseState::Failed(_)));
+        later.any(|other| other.reason.rollback_target().is_some_and(|to| to < number))
+    };
+    // A return to a release with the running services would change nothing.
+    let is_twin = |release: &Release| {
+        find(original).is_some_and(|running| {
+            running.state == ReleaseState::Succeeded && running.spec.services == release.spec.services
+        })
+    };
+    let mut earlier = all.iter().filter(|release| release.number < original && !is_twin(release));
+    earlier
+        .rfind(|release| release.state == ReleaseState::Succeeded && !was_left(release.number))
+        .map(|good| good.number)
+}
+
+/// Returns `running` with the code that the selected services have in `earlier`.
+fn with_code_of(
+    running: &ApplicationSpec,
+    earlier: &ApplicationSpec,
+    is_selected: impl Fn(&str) -> bool,
+) -> ApplicationSpec {
+    let mut spec = ApplicationSpec { values: earlier.values.clone(), ..running.clone() };
+    for service in spec.services.iter_mut().filter(|service| is_selected(&service.spec.name)) {
+        if let Some(old) = earlier.service(&service.spec.name) {
+            *service = ApplicationService { spec: service.spec.with_code_of(&old.spec), ..old.clone() };
+        }
+    }
+    spec
+}
+
+fn find_risks(
+    draft: &Draft<'_>,
+    application: &Application,
+    running: &ApplicationSpec,
+    next: &ApplicationSpec,
+) -> Vec<Risk> {
+    let source = Source::Rollback;
+    risks::find(&Change { before: draft.base(), after: draft.tables(), application, running, next, source })
+}
+
+/// Changes the services back to an earlier spec. Returns the names of the services that must become ready.
+fn return_to(
+    draft: &mut Draft<'_>,
+    application: &Application,
+    spec: &ApplicationSpec,
+) -> Result<BTreeSet<String>, ControlError> {
+    let current = release(draft.tables(), application, application.current);
+    let released = current.iter().flat_map(|current| &current.spec.services);
+    let removed = Vec::from_iter(released.map(|service| service.spec.name.clone()));
+    let mut changed = services::apply(draft, application, spec, &removed, Direction::Back)?;
+    services::stop_unfinished_jobs(draft, application)?;
+    // A service may be returning by itself, because its failure action is `rollback`.
+    let is_updating =
+        |service: &&Arc<Service>| service.update_status.as_ref().is_some_and(|status| status.state.is_in_progress());
+    changed
+        .extend(services_of(draft.tables(), application).filter(is_updating).map(|service| service.spec.name.clone()));
+    changed.retain(|name| spec.service(name).is_some_and(|service| !service.spec.mode.is_job()));
+    Ok(changed)
+}
+
+/// A release that has failed, while its application has no rollout any more.
+pub(super) struct FailedRelease<'a> {
+    pub(super) application: &'a Application,
+    pub(super) number: u64,
+    pub(super) fallback: &'a Fallback,
+    /// The names of the services that fail, each with whether its new version serves any request.
+    pub(super) failing: BTreeMap<String, bool>,
+    /// The progress deadline of the way back.
+    pub(super) timeout: Nanos,
+}
+
+impl FailedRelease<'_> {
+    /// Takes the first step that is safe, and records it in `failure`.
+    pub(super) fn respond(&self, draft: &mut Draft<'_>, failure: &mut ReleaseFailure) {
+        failure.fallback = Some(self.fallback.release);
+        if !self.fallback.jobs.is_empty() {
+            let jobs = Vec::from_iter(self.fallback.jobs.iter().map(String::as_str)).join(", ");
+            failure.notes.push(format!("These jobs have run since release {}: {jobs}.", self.fallback.release));
+        }
+
+        let reason = match attempt(draft, |draft| self.undo(draft)) {
+            Ok(notes) => {
+                failure.rollback = AutomaticRollback::Whole;
+                return failure.notes.extend(notes);
+            }
+            Err(reason) => reason,
+        };
+        if self.failing.is_empty() {
+            failure.rollback_error = Some(reason);
+            return;
+        }
+        match attempt(draft, |draft| self.return_code(draft)) {
+            Ok(services) => failure.rollback = AutomaticRollback::Code(services),
+            Err(other) if other == reason => return failure.rollback_error = Some(reason),
+            Err(other) => failure.rollback_error = Some(other),
+        }
+        failure.notes.push(format!("The whole release was not undone: {}.", reason.trim_end_matches('.')));
+    }
+
+    /// Returns to the state before the release. Returns a sentence for each change of access and values that this undoes.
+    fn undo(&self, draft: &mut Draft<'_>) -> Result<Vec<String>, ControlError> {
+        let Self { application, fallback, .. } = *self;
+        let all = releases(draft.base(), application);
+        if let Some(later) = all.iter().rfind(|other| other.number > fallback.release && other.has_ever_succeeded()) {
+            return Err(ControlError::invalid(format!("release {} has already been in use", later.number)));
+        }
+        if let Some(job) = fallback.jobs.first() {
+            return Err(ControlError::invalid(format!(
+                "job {job} has run, and the earlier code may not suit its work"
+            )));
+        }
+        self.failing.keys().try_for_each(|name| self.require_working_fallback(name))?;
+
+        let running = services::running_spec(draft.tables(), application);
+        let watched = return_to(draft, application, &fallback.spec)?;
+        let next = services::snapshot(draft.tables(), application, &[&fallback.spec]);
+
+        // The release's own changes to access and values may come from the wrong file, and nobody relies on them yet.
+        let released = release(draft.base(), application, self.number);
+        let own = released.map(|released| find_risks(draft, application, &released.spec, &next)).unwrap_or_default();
+        let is_undone = |risk: &Risk| {
+            !matches!(risk.kind, RiskKind::LostMount | RiskKind::SecondWriter | RiskKind::RemovedUser)
+                && own.iter().any(|own| own.id() == risk.id())
+        };
+        let (undone, others): (Vec<_>, Vec<_>) =
+            find_risks(draft, application, &running, &next).into_iter().partition(is_undone);
+        require_no_risk(&others)?;
+        let mut notes = Vec::from_iter(undone.into_iter().map(|risk| risk.description));
+
+        for name in &fallback.stopped {
+            let found = draft.tables().service_of(application.owner(), name);
+            let Some(id) = found.filter(|service| !service.stopped).map(|service| service.id) else { continue };
+            draft.change(|tables, tx| service_state::stop(tables, tx, id))?;
+            notes.push(format!("Service {name} is stopped again. To start it, run 'skep start {name}'."));
+        }
+
+        let rollout = Rollout {
+            started_at: draft.now(),
+            timeout: self.timeout.max(TIMEOUT_DEFAULT),
+            services: watched,
+            fallback: Some(fallback.clone()),
+            undoes: Some(self.number),
+            has_deadline: false,
+            deferred: None,
+        };
+        let stored = draft.tables().applications.get(application.id).map_or(application, AsRef::as_ref);
+        draft.put(Application { current: fallback.release, rollout: Some(rollout), ..stored.clone() })?;
+        Ok(notes)
+    }
+
+    /// Creates a release in which the failing services have their earlier code. Returns their names.
+    fn return_code(&self, draft: &mut Draft<'_>) -> Result<Vec<String>, ControlError> {
+        let Self { application, fallback, .. } = *self;
+        let running = services::running_spec(draft.tables(), application);
+        let mut names = BTreeSet::new();
+        let mut refusal = None;
+        for (name, &serves) in &self.failing {
+            match self.require_better_code(&running, name, serves) {
+                Ok(()) => drop(names.insert(name.clone())),
+                Err(error) => refusal = refusal.or(Some(error)),
+            }
+        }
+        if let Some(error) = refusal.filter(|_| names.is_empty()) {
+            return Err(error);
+        }
+
+        let wanted = with_code_of(&running, &fallback.spec, |name| names.contains(name));
+        let mut changed = wanted.clone();
+        changed.services.retain(|service| names.contains(&service.spec.name));
+        services::apply(draft, application, &changed, &[], Direction::Back)?;
+        let spec = services::snapshot(draft.tables(), application, &[&wanted]);
+        require_no_risk(&find_risks(draft, application, &running, &spec))?;
+
+        // Without a fallback, this release is never rolled back itself.
+        let origin = Origin { user: "(cluster)".to_owned(), ..Origin::default() };
+        let options = RolloutOptions { origin, no_rollback: true, ..RolloutOptions::default() };
+        let reason = ReleaseReason::CodeRollback(fallback.release);
+        let new = NewRelease { id: ReleaseId::random(), spec, reason, services: names.clone(), risks: Vec::new() };
+        start_release(draft, application, new, &options)?;
+        Ok(Vec::from_iter(names))
+    }
+
+    /// Fails unless the earlier code of a failing service is likely to do better.
+    fn require_better_code(&self, running: &ApplicationSpec, name: &str, serves: bool) -> Result<(), ControlError> {
+        self.require_working_fallback(name)?;
+        let number = self.fallback.release;
+        let reason = match running.service(name).zip(self.fallback.spec.service(name)) {
+            None => format!("release {number} has no service {name}"),
+            Some((now, _)) if now.spec.mode.is_job() => format!("{name} is a job, which a rollback does not run again"),
+            Some((now, old)) if now.spec.has_code_of(&old.spec) && now.spec.with_targets_of(&old.spec) == now.spec => {
+                format!("service {name} has the same code as in release {number}")
+            }
+            Some(_) if serves && !self.fallback.jobs.is_empty() => {
+                format!("service {name} still serves, and its earlier code may not suit the work of the jobs")
+            }
+            Some(_) => return Ok(()),
+        };
+        Err(ControlError::invalid(reason))
+    }
+
+    fn require_working_fallback(&self, name: &str) -> Result<(), ControlError> {
+        if self.fallback.failing.contains(name) {
+            let number = self.fallback.release;
+            return Err(ControlError::invalid(format!("service {name} was already failing in release {number}")));
+        }
+        Ok(())
+    }
+}
+
+/// Makes the changes of `step` if it succeeds, and if the store would accept them. Otherwise, returns the reason.
+fn attempt<T>(
+    draft: &mut Draft<'_>,
+    step: impl FnOnce(&mut Draft<'_>) -> Result<T, ControlError>,
+) -> Result<T, String> {
+    let mut copy = draft.clone();
+    let value = step(&mut copy).map_err(|error| error.message)?;
+    confinement::check(copy.base(), &copy.transaction())?;
+    *draft = copy;
+    Ok(value)
+}
+
+fn require_no_risk(found: &[Risk]) -> Result<(), ControlError> {
+    match risks::describe_open(found) {
+        Some(sentences) => Err(ControlError::invalid(format!("the way back has a risk. {sentences}"))),
+        None => Ok(()),
+    }
+}
