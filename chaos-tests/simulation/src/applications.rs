@@ -63,7 +63,9 @@ pub(crate) async fn run_crashing_release(cluster: &Cluster) -> Result<u64, Strin
     };
     execute(Command::Deploy { deployment: deployment(0, ["shop:0"; 2]) }).await?;
     wait_until_ended(cluster).await?;
-    execute(Command::Deploy { deployment: deployment(1, [CRASHING_IMAGE, "shop:1"]) }).await?;
+    // The earlier code only returns if the services that it had are still there.
+    let crashing = Deployment { remove_orphans: false, ..*deployment(1, [CRASHING_IMAGE, "shop:1"]) };
+    execute(Command::Deploy { deployment: Box::new(crashing) }).await?;
     let restarts = faults::restart_daemons(cluster, 3 * FAULTS_DURATION).await;
 
     let deadline = Instant::now() + ROLLOUT_TIMEOUT;

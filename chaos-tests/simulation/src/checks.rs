@@ -214,8 +214,8 @@ pub(crate) fn check_drained(before: &Tables, after: &Tables) -> Result<(), Strin
     }
 }
 
-/// Checks that the services of each application are exactly those of its current release, and that
-/// no other release is being deployed. An application that is being removed has no services.
+/// Checks that the services of each application are exactly those of its current release, with its deferred
+/// changes, and that no other release is being deployed. An application that is being removed has no services.
 pub(crate) fn check_at_one_release(tables: &Tables) -> Result<(), String> {
     for application in tables.applications.iter() {
         if application.removal.is_some() {
@@ -235,6 +235,11 @@ pub(crate) fn check_at_one_release(tables: &Tables) -> Result<(), String> {
         }
         let current = applications::release(tables, application, number).ok_or("the current release is missing")?;
         let mut running: Vec<_> = applications::services_of(tables, application).map(|it| &it.spec).collect();
+        for deferred in application.rollout.iter().flat_map(|rollout| &rollout.deferred) {
+            let is_changed = |name: &String| deferred.specs.iter().any(|spec| spec.name == *name);
+            running.retain(|spec| !deferred.leaving.contains(&spec.name) && !is_changed(&spec.name));
+            running.extend(&deferred.specs);
+        }
         running.sort_by_key(|spec| &spec.name);
         let wanted = current.spec.services.iter().map(|it| (&it.spec.name, &it.spec.task_template.container.image));
         if wanted.ne(running.iter().map(|spec| (&spec.name, &spec.task_template.container.image))) {

@@ -230,7 +230,7 @@ fn published_port_only_admits_its_allowed_clients() {
             "[{{target: 8000, published: 8080{allow}}}, {{target: 8000, published: 8081, mode: host{allow}}}, '8082:8000']"
         );
         server.write("compose.yaml", &format!("services: {{web: {{image: skep/whoami, ports: {ports}}}}}"));
-        server.ok("skep up");
+        server.ok("skep up --accept weaker-protection:8080 --accept weaker-protection:8081");
     };
     let open_ports = "for host in 10.77.0.1 [fd77::1]; do for port in 8080 8081 8082; do
         curl -gsm 1 $host:$port >/dev/null && printf y || printf n; done; printf .; done";

@@ -78,6 +78,7 @@ def accept_the_risk_of_a_rollback():
     screenshot("risks")
     find("#accept").click()
     see("succeeded", "#release-4")
+    find("#release-4 summary").send_keys(Keys.ENTER)
     see("reopened:shop.test", "#release-4")
 
 

@@ -124,7 +124,7 @@ services:
     configs: [{source: page, target: /www/cgi-bin/index.cgi, mode: 0755}]
     x-routes: [{host: shop.test, port: 8000, http_only: true}]
 configs:
-  page: {content: "#!/bin/sh\nprintf 'Status: ${STATUS}\\r\\n\\r\\n'"}
+  page: {content: "#!/bin/sh\nprintf 'Status: ${STATUS:-200 OK}\\r\\n\\r\\n'"}
 "##;
 
 #[test]
@@ -133,7 +133,7 @@ fn release_that_fails_its_requests_is_rolled_back() {
     let cluster = TestCluster::swarm(1, 1);
     let shell = project(&cluster, SITE);
     let visit = "curl -s -w '%{http_code} ' --rate 2/s -H Host:shop.test 127.0.0.1 127.0.0.1 127.0.0.1";
-    shell.prints(&format!("export STATUS='200 OK'; skep up; {visit}"), "200 200 200");
+    shell.prints(&format!("skep up; {visit}"), "200 200 200");
     shell.ok("export STATUS='500 Error'; skep up");
     shell.awaits(visit, "500 500 500");
     shell.awaits(visit, "200 200 200");

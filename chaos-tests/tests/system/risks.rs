@@ -51,6 +51,7 @@ fn options_of_compose_choose_the_services_that_restart() {
     };
 
     shell.ok("skep up -d --wait; skep exec web true");
+    assert_eq!(restarts("skep up --force-recreate web"), [false, true]);
     assert_eq!(restarts("MODE=b skep up --no-deps --force-recreate web"), [false, true]);
     assert_eq!(restarts("MODE=b skep up"), [true, true]);
 }

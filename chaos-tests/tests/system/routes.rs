@@ -150,7 +150,7 @@ fn check_stack(shop: &Shop) {
     let output = manager.ok(&["stack", "deploy", "-d", "-c", &shop.path("compose.yaml"), "outlet"]);
     assert!(output.contains("https://shop.test/admin"), "{output}");
     wait_until("the route of the stack is served", LIMIT, || {
-        let response = shop.get(manager, &["-u", "ann:wax", "https://shop.test/admin/orders"]);
+        let response = shop.get(manager, &["-u", "bob:wax", "https://shop.test/admin/orders"]);
         (response.contains("Request: GET /orders"), response)
     });
     shop.check(manager, &["https://shop.test/admin"], "HTTP/2 401");
@@ -164,7 +164,7 @@ fn check_autolock(shop: &Shop) {
     wait_until("the manager deletes the keys", LIMIT, || (!keys.exists(), manager.log()));
     manager.stop_daemon();
     assert!(!keys.exists(), "the daemon has saved the keys when it stopped");
-    shop.check(manager, &["-u", "ann:wax", "https://shop.test/admin/orders"], "Request: GET /orders");
+    shop.check(manager, &["-u", "bob:wax", "https://shop.test/admin/orders"], "Request: GET /orders");
 }
 
 /// Checks that a client with OpenSSL's defaults needs one round trip, and resumes its session on another node.

@@ -172,9 +172,16 @@ fn team_shares_a_cluster_without_sharing_root() {
     shop("ports: ['8080:80'], x-routes: ['shop.test:80'], volumes: ['/data']");
     deployer.is_refused("up", "skep app update -p shop --domain-add shop.test");
     admin.ok("app update -p shop --domain-add shop.test --domain-add *.shop.test --port-add 8080");
-    ["up", "rollback --yes", "service scale shop_web=2", "logs", "releases", "status"]
-        .iter()
-        .for_each(|line| drop(deployer.ok(line)));
+    [
+        "up",
+        "rollback --yes --accept lost-mount:shop_web_data",
+        "service scale shop_web=2",
+        "logs",
+        "releases",
+        "status",
+    ]
+    .iter()
+    .for_each(|line| drop(deployer.ok(line)));
     for line in ["up -f blog.yaml", "service rm blog_web", "exec blog_web id", "run busybox id", "user ls"] {
         deployer.is_refused(line, "ci ");
     }

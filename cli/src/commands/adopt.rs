@@ -150,7 +150,7 @@ async fn adopt(
         is_preview: false,
         answers: Default::default(),
         consent: Default::default(),
-        force_recreate: false,
+        force_recreate: None,
         project_id: String::new(),
         rollout,
         query: String::new(),

@@ -63,7 +63,8 @@ pub(super) struct Options {
     pub(super) is_preview: bool,
     pub(super) answers: AnswerArgs,
     pub(super) consent: ConsentArgs,
-    pub(super) force_recreate: bool,
+    /// The keys of the services that get new tasks in any case. An empty list means all services.
+    pub(super) force_recreate: Option<Vec<String>>,
     /// See [`skep_model::project::Project::id`].
     pub(super) project_id: String,
     pub(super) rollout: RolloutOptions,
@@ -215,6 +216,9 @@ pub(super) async fn prepare(
     let policy = if let Style::Stack(policy) = options.style { policy } else { ResolveImagePolicy::Missing };
     images::prepare(client, &mut project, &running, policy, &pinned).await?;
 
+    let is_recreated = |service: &&ComposeService| {
+        options.force_recreate.as_ref().is_some_and(|keys| keys.is_empty() || keys.contains(&service.key))
+    };
     let mut request = DeployRequest {
         services: Vec::new(),
         unselected: project.unselected().collect(),
@@ -230,7 +234,7 @@ pub(super) async fn prepare(
         answers_questions: is_up,
         follows_compose: is_up,
         per_replica: project.per_replica.clone(),
-        force_recreate: options.force_recreate,
+        force_recreate: project.services.iter().filter(is_recreated).map(|service| service.spec.name.clone()).collect(),
         ignores_docker_volumes: options.answers.new_volumes,
         keep_registry_auth: !is_up,
         trust: options.trust,

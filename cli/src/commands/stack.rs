@@ -144,7 +144,7 @@ async fn deploy_stack(client: &Client, args: DeployArgs) -> anyhow::Result<()> {
         is_preview: false,
         answers: Default::default(),
         consent: Default::default(),
-        force_recreate: false,
+        force_recreate: None,
         project_id: String::new(),
         rollout: args.rollout.options(Some(&sources.dir))?,
         query: String::new(),

@@ -95,7 +95,7 @@ impl DeployArgs {
             is_preview: false,
             answers,
             consent: self.consent.clone(),
-            force_recreate,
+            force_recreate: force_recreate.then(|| self.services.clone()),
             project_id,
             rollout,
             query: self.values.query(),

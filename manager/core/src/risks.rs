@@ -11,12 +11,13 @@ use std::collections::BTreeSet;
 
 use skep_model::application::{ApplicationService, ApplicationSpec};
 use skep_model::entry_points::EntryPoints;
+use skep_model::port::PortConfig;
 use skep_model::project::{Project, repository_address};
 use skep_model::risk::{Risk, RiskId, RiskKind, RiskState};
+use skep_model::route::Route;
 use skep_model::{Application, Service, ServiceSpec};
 use skep_tables::{Key, Tables};
 
-use self::mounts::MountChange;
 use crate::access::protection;
 use crate::queries::releases::{release, releases, services_of};
 
@@ -44,7 +45,11 @@ pub(crate) enum Source<'a> {
 
 /// Returns all risks of a change.
 pub(crate) fn find(change: &Change<'_>) -> Vec<Risk> {
-    let mut risks = of_mounts(change);
+    let mut risks = mounts::lost_mounts(change);
+    for new in specs(change.next) {
+        let old = change.running.service(&new.name).map(|service| &service.spec);
+        risks.extend(mounts::second_writers(change.after, old, new, &change.next.decided_volumes));
+    }
 
     let running = EntryPoints::of(specs(change.running));
     let next = EntryPoints::of(specs(change.next));
@@ -65,9 +70,34 @@ pub(crate) fn find(change: &Change<'_>) -> Vec<Risk> {
     match change.source {
         Source::Files { project, .. } => risks.extend(of_project(change, project)),
         Source::Rollback => {
+            // No file is missing: the earlier release has run with exactly these values.
+            let lost = risks.iter_mut().filter(|risk| risk.kind == RiskKind::LostValue);
+            lost.for_each(|risk| risk.state = RiskState::Reported);
             risks.extend(reopenings(change));
             risks.extend(code_of_removed_users(change));
         }
+    }
+    risks
+}
+
+/// Returns the further risks of a service that gets the code of `earlier`, and keeps its other settings. Nobody has deployed
+/// that combination: the code may write to mounts that are gone, or have no password for a port that is new.
+pub(crate) fn of_earlier_code(tables: &Tables, earlier: &ServiceSpec, next: &ServiceSpec) -> Vec<Risk> {
+    let old = EntryPoints::of([earlier]);
+    let new = EntryPoints::of([next]);
+    let mut exposed = BTreeSet::from_iter(protection::weakenings(tables, &old, &new).into_keys());
+    let pages = next.routes.iter().filter(|route| route.redirect.is_empty());
+    exposed.extend(pages.filter(|new| earlier.routes.iter().all(|old| old.port != new.port)).map(Route::address));
+    let ports = next.ports().filter(|port| !port.is_local());
+    exposed.extend(
+        ports.filter(|new| earlier.ports().all(|old| old.target_port != new.target_port)).map(PortConfig::label),
+    );
+
+    let mut risks = mounts::missing_mounts(tables, earlier, next);
+    for address in exposed {
+        let sentence =
+            format!("At {address}, the earlier code of {} would be open to more clients than it has been.", next.name);
+        risks.push(Risk::new(RiskKind::WeakerProtection, address, sentence));
     }
     risks
 }
@@ -118,23 +148,6 @@ fn with_closed(change: &Change<'_>, mut running: EntryPoints) -> EntryPoints {
     running.routes.append(&mut closed.routes);
     running.ports.append(&mut closed.ports);
     running
-}
-
-fn of_mounts(change: &Change<'_>) -> Vec<Risk> {
-    let Change { before, after, application, running, next, source } = *change;
-    let answered = |volume: &str| matches!(source, Source::Files { answered, .. } if answered.contains(volume));
-    let mut risks = Vec::new();
-    for new in specs(next) {
-        let old = running.service(&new.name).map(|service| &service.spec);
-        let mounts = MountChange { name: &new.name, old, successors: vec![new] };
-        risks.extend(mounts.lost_mounts(before, after, application, &answered));
-        risks.extend(mounts::second_writers(after, old, new, |volume| next.decided_volumes.contains(volume)));
-    }
-    for old in specs(running).filter(|old| next.service(&old.name).is_none()) {
-        let mounts = MountChange { name: &old.name, old: Some(old), successors: specs(next).collect() };
-        risks.extend(mounts.lost_mounts(before, after, application, &answered));
-    }
-    risks
 }
 
 /// Returns the routes and ports that a rollback opens. A service without replicas counts as closed.

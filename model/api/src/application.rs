@@ -47,8 +47,8 @@ pub struct DeployRequest {
     pub follows_compose: bool,
     /// Whether each replica gets its own volume, by the name of the volume. Default: see `FollowsCompose`.
     pub per_replica: BTreeMap<String, bool>,
-    /// Whether to replace the tasks of the services even if nothing has changed.
-    pub force_recreate: bool,
+    /// The names of the services whose tasks are replaced even if nothing has changed.
+    pub force_recreate: BTreeSet<String>,
     /// Whether new volumes may start empty although Docker has volumes with their names.
     pub ignores_docker_volumes: bool,
     /// Whether services without `RegistryAuth` keep the credentials that they have.

@@ -58,7 +58,7 @@ pub enum RiskState {
     /// No request can accept the risk. The Compose file has to change.
     Refused,
     Accepted,
-    /// The command never asks, like `stack deploy`, and has only shown the risk.
+    /// The risk was only shown: `stack deploy` never asks, and earlier values are the purpose of a rollback.
     Reported,
 }
 

@@ -43,7 +43,7 @@ pub(crate) fn read(keys: &mut YamlMapReader<'_>) -> anyhow::Result<Vec<ServiceDe
         let link = field.text()?;
         let service = link.split(':').next().unwrap_or_default();
         if !depends_on.iter().any(|dependency| dependency.service == service) {
-            depends_on.push(started(service, &field));
+            depends_on.push(ServiceDependency { restart: true, ..started(service, &field) });
         }
     }
     Ok(depends_on)

@@ -57,7 +57,7 @@ pub(crate) fn add_dependencies(
                 service: provider.clone(),
                 condition: DependencyCondition::ServiceStarted,
                 is_required: true,
-                restart: false,
+                restart: network_provider == Some(provider) || others.contains(provider),
                 location: field.location(),
             }),
         }

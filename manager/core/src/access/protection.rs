@@ -5,13 +5,13 @@ use std::net::Ipv4Addr;
 
 use skep_model::entry_points::EntryPoints;
 use skep_model::port::PortConfig;
-use skep_model::route::{AddressRange, Route, RouteSecret, parse_users};
+use skep_model::route::{AddressRange, Route, parse_users};
 use skep_model::{Application, ObjectKey};
 use skep_tables::Tables;
 
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
-use crate::queries::releases::services_of;
+use crate::queries::releases::{releases, services_of};
 
 /// Returns the routes and ports at which an application gets traffic.
 pub(crate) fn entry_points(tables: &Tables, application: &Application) -> EntryPoints {
@@ -23,7 +23,13 @@ pub(crate) fn entry_points(tables: &Tables, application: &Application) -> EntryP
 /// A new address is compared with the other ones that lead to the same port of the same service.
 pub(crate) fn weakenings(tables: &Tables, old: &EntryPoints, new: &EntryPoints) -> BTreeMap<String, String> {
     let mut found = BTreeMap::new();
-    for (_, wanted) in old.routes.iter().chain(&new.routes) {
+    let mut addresses = Vec::from_iter(old.routes.iter().chain(&new.routes).map(|(_, route)| route.clone()));
+    // A new host also leads to the paths that have their own routes on other hosts.
+    for (service, added) in new.routes.iter().filter(|(_, route)| old.serving_pages(route).is_none()) {
+        let paths = old.routes.iter().filter(|(name, route)| name == service && !route.strip_prefix);
+        addresses.extend(paths.map(|(_, route)| Route { host: added.host.clone(), ..route.clone() }));
+    }
+    for wanted in &addresses {
         let loss = route_weakness(tables, old, new, wanted).or_else(|| {
             // The protection of such a route for /admin also covers /admin.php.
             let longer = Route { path: format!("{}.", wanted.path), ..wanted.clone() };
@@ -57,18 +63,25 @@ fn route_weakness(tables: &Tables, old: &EntryPoints, new: &EntryPoints, wanted:
             return loss;
         }
     }
-    let mut others = old.routes.iter().filter(|(name, other)| name == service && other.port == route.port).peekable();
-    others.peek()?;
-    let lacks_protection = others.all(|(_, other)| lost_protection(tables, other, route).is_some());
+    let others = old.routes.iter().filter(|(name, other)| name == service && other.port == route.port);
+    let mut others = Vec::from_iter(others.map(|(_, other)| other));
+    let has_path = |other: &&Route| {
+        let place = Route { host: other.host.clone(), ..wanted.clone() };
+        old.serving(&place).is_some_and(|(_, serving)| serving == *other)
+    };
+    if others.iter().any(has_path) {
+        others.retain(has_path);
+    }
+    let lacks_protection =
+        !others.is_empty() && others.iter().all(|other| lost_protection(tables, other, route).is_some());
     lacks_protection.then_some("lacks the protection of the other routes to these pages")
 }
 
 fn lost_protection(tables: &Tables, old: &Route, new: &Route) -> Option<&'static str> {
     let check = |route: &Route| route.forward_auth.as_ref().map(|auth| (auth.service.clone(), auth.path.clone()));
-    let users = old.basic_auth.as_ref().zip(new.basic_auth.as_ref());
     if old.basic_auth.is_some() && new.basic_auth.is_none() {
         Some("loses its password")
-    } else if users.is_some_and(|(old, new)| admits_former_users(tables, old, new)) {
+    } else if admits_former_users(tables, old, new) {
         Some("admits earlier users or passwords again")
     } else if old.forward_auth.is_some() && check(old) != check(new) {
         Some("loses its present authentication service")
@@ -77,13 +90,28 @@ fn lost_protection(tables: &Tables, old: &Route, new: &Route) -> Option<&'static
     }
 }
 
-/// Returns whether `next` is an older secret than `running`, and has a user or a password that `running` lacks.
-fn admits_former_users(tables: &Tables, running: &RouteSecret, next: &RouteSecret) -> bool {
-    let stored = |secret: &RouteSecret| tables.secrets.get(secret.id?);
-    let Some((running, next)) = stored(running).zip(stored(next)) else { return false };
-    let known = parse_users(running.spec.data.expose()).unwrap_or_default();
-    let admitted = parse_users(next.spec.data.expose()).unwrap_or_default();
-    next.meta.created_at < running.meta.created_at && admitted.iter().any(|user| !known.contains(user))
+/// Returns whether `next` admits a user or a password that `running` lacks, and that was removed from the route before.
+fn admits_former_users(tables: &Tables, running: &Route, next: &Route) -> bool {
+    let secret = |route: &Route| tables.secrets.get(route.basic_auth.as_ref()?.id?);
+    let users =
+        |route: &Route| secret(route).and_then(|it| parse_users(it.spec.data.expose()).ok()).unwrap_or_default();
+    let Some((present, wanted)) = secret(running).zip(secret(next)) else { return false };
+    let known = users(running);
+    let mut added = users(next);
+    added.retain(|user| !known.contains(user));
+
+    // A rollback does not remove a user on purpose.
+    let mut history = tables.application(present.owner).map(|found| releases(tables, found)).unwrap_or_default();
+    history.retain(|release| release.has_ever_succeeded() && release.reason.rollback_target().is_none());
+    let lists = Vec::from_iter(history.iter().map(|release| {
+        let routes = release.spec.services.iter().flat_map(|service| &service.spec.routes);
+        Vec::from_iter(routes.filter(|route| route.address() == running.address()).flat_map(users))
+    }));
+    let is_older = wanted.meta.created_at < present.meta.created_at;
+    added.iter().any(|user| {
+        is_older
+            || lists.iter().any(|list| list.contains(user)) && !lists.last().is_some_and(|list| list.contains(user))
+    })
 }
 
 /// Returns whether the list `all` allows each address that `some` allows. An empty list allows every address.

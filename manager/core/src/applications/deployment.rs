@@ -70,7 +70,7 @@ pub(crate) fn deploy(
     for name in spec.services.iter().map(|service| &service.spec.name) {
         let found = draft.tables().services.by_name(name).filter(|service| !service.spec.mode.is_job());
         let Some(service) = found.cloned() else { continue };
-        let is_forced = deployment.force_recreate && tables.services.contains(service.id);
+        let is_forced = deployment.force_recreate.contains(name) && tables.services.contains(service.id);
         let needs_restart = is_forced || ends_confinement && has_confined_tasks(tables, &service);
         if needs_restart && !services::gets_new_tasks(draft, &service) {
             services::restart(draft, &service)?;
@@ -173,7 +173,11 @@ fn release_changes(
     let repeats_jobs = take_undone_jobs(draft, application, spec)?;
     let is_released = !repeats_jobs && current.is_some_and(|current| current.spec.services == new.spec.services);
     let state = current.map(|current| &current.state);
-    if is_released && state == Some(&ReleaseState::Deploying) && !deployment.force && !deployment.force_recreate {
+    if is_released
+        && state == Some(&ReleaseState::Deploying)
+        && !deployment.force
+        && deployment.force_recreate.is_empty()
+    {
         // The user only wants to watch. The services may differ, because the rollout has deferred some changes.
         *draft = Draft::new(tables, draft.now());
         return Ok(());
@@ -435,8 +439,10 @@ fn fail_doubtful_release(
         return Ok(None);
     };
 
-    let state = ReleaseState::Failed(ReleaseFailure { cause, is_late: true, ..ReleaseFailure::default() });
-    draft.put(Release { state, ..Release::clone(current) })?;
+    if current.state == ReleaseState::Succeeded {
+        let state = ReleaseState::Failed(ReleaseFailure { cause, is_late: true, ..ReleaseFailure::default() });
+        draft.put(Release { state, ..Release::clone(current) })?;
+    }
     let mut ended = draft.tables().applications.get(application.id).map_or(application, AsRef::as_ref).clone();
     ended.probations.retain(|probation| probation.release != current.number);
     draft.put(ended)?;

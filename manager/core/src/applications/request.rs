@@ -69,9 +69,9 @@ pub struct Deployment {
     /// The value of `x-per-replica`, by the name of each volume that has this key.
     #[added]
     pub per_replica: BTreeMap<String, bool>,
-    /// Whether the services get new tasks even if nothing has changed.
+    /// The names of the services that get new tasks even if nothing has changed.
     #[added]
-    pub force_recreate: bool,
+    pub force_recreate: BTreeSet<String>,
     #[added]
     pub values: Option<UsedValues>,
     /// The images that the manager has just got for a deployer or a preview.

@@ -9,7 +9,7 @@ use skep_model::application::{
 };
 use skep_model::risk::{Risk, RiskKind};
 use skep_model::units::Nanos;
-use skep_model::{Application, Release, ReleaseId, Service};
+use skep_model::{Application, Release, ReleaseId, SecretId, Service, ServiceSpec};
 use skep_tables::Tables;
 
 use super::deployment::{NewRelease, start_release};
@@ -50,12 +50,29 @@ pub(crate) fn roll_back(
     let services = return_to(draft, application, &wanted)?;
     let spec = services::snapshot(draft.tables(), application, &[&wanted]);
     let mut risks = find_risks(draft, application, &running, &spec);
+    for service in spec.services.iter().filter(|service| running.service(&service.spec.name) != Some(service)) {
+        let earlier = target.spec.service(&service.spec.name).filter(|_| options.code_only);
+        risks.extend(earlier.iter().flat_map(|old| risks::of_earlier_code(draft.tables(), &old.spec, &service.spec)));
+    }
+    for later in releases(tables, application).iter().filter(|later| later.number > target.number) {
+        if let ReleaseReason::SecretRotation(secret) = &later.reason
+            && !secret_ids(&spec).is_subset(&secret_ids(&running))
+        {
+            let sentence = format!("Secret {secret} would get the value from before its rotation.");
+            risks.push(Risk::new(RiskKind::WeakerProtection, secret, sentence));
+        }
+    }
     risks::accept(&mut risks, &options.accepted);
 
     let origin = Origin { user: options.origin.user.clone(), ..target.origin.clone() };
     let new = NewRelease { id, spec, reason, services, risks };
     start_release(draft, application, new, &RolloutOptions { origin, ..options.clone() })?;
     Ok(draft.tables().releases.get(id).expect("the release was just created").clone())
+}
+
+fn secret_ids(spec: &ApplicationSpec) -> BTreeSet<SecretId> {
+    let references = spec.services.iter().flat_map(|service| &service.spec.task_template.container.secrets);
+    references.map(|reference| reference.secret_id).collect()
 }
 
 /// Returns the last successful release before the one that runs. A rollback counts as the release that it has restored,
@@ -197,7 +214,15 @@ impl FailedRelease<'_> {
 
         // The release's own changes to access and values may come from the wrong file, and nobody relies on them yet.
         let released = release(draft.base(), application, self.number);
-        let own = released.map(|released| find_risks(draft, application, &released.spec, &next)).unwrap_or_default();
+        let mut own =
+            released.map(|released| find_risks(draft, application, &released.spec, &next)).unwrap_or_default();
+        // Protection that a replaced release has added may be somebody else's.
+        for replaced in
+            all.iter().filter(|other| other.number > fallback.release && other.state == ReleaseState::Replaced)
+        {
+            let theirs = find_risks(draft, application, &replaced.spec, &next);
+            own.retain(|risk| risk.kind != RiskKind::WeakerProtection || !theirs.contains(risk));
+        }
         let is_undone = |risk: &Risk| {
             !matches!(risk.kind, RiskKind::LostMount | RiskKind::SecondWriter | RiskKind::RemovedUser)
                 && own.iter().any(|own| own.id() == risk.id())
@@ -235,7 +260,7 @@ impl FailedRelease<'_> {
         let mut names = BTreeSet::new();
         let mut refusal = None;
         for (name, &serves) in &self.failing {
-            match self.require_better_code(&running, name, serves) {
+            match self.require_better_code(draft.tables(), &running, name, serves) {
                 Ok(()) => drop(names.insert(name.clone())),
                 Err(error) => refusal = refusal.or(Some(error)),
             }
@@ -249,19 +274,26 @@ impl FailedRelease<'_> {
         changed.services.retain(|service| names.contains(&service.spec.name));
         services::apply(draft, application, &changed, &[], Direction::Back)?;
         let spec = services::snapshot(draft.tables(), application, &[&wanted]);
-        require_no_risk(&find_risks(draft, application, &running, &spec))?;
+        let risks = find_risks(draft, application, &running, &spec);
+        require_no_risk(&risks)?;
 
         // Without a fallback, this release is never rolled back itself.
         let origin = Origin { user: "(cluster)".to_owned(), ..Origin::default() };
         let options = RolloutOptions { origin, no_rollback: true, ..RolloutOptions::default() };
         let reason = ReleaseReason::CodeRollback(fallback.release);
-        let new = NewRelease { id: ReleaseId::random(), spec, reason, services: names.clone(), risks: Vec::new() };
+        let new = NewRelease { id: ReleaseId::random(), spec, reason, services: names.clone(), risks };
         start_release(draft, application, new, &options)?;
         Ok(Vec::from_iter(names))
     }
 
     /// Fails unless the earlier code of a failing service is likely to do better.
-    fn require_better_code(&self, running: &ApplicationSpec, name: &str, serves: bool) -> Result<(), ControlError> {
+    fn require_better_code(
+        &self,
+        tables: &Tables,
+        running: &ApplicationSpec,
+        name: &str,
+        serves: bool,
+    ) -> Result<(), ControlError> {
         self.require_working_fallback(name)?;
         let number = self.fallback.release;
         let reason = match running.service(name).zip(self.fallback.spec.service(name)) {
@@ -273,9 +305,30 @@ impl FailedRelease<'_> {
             Some(_) if serves && !self.fallback.jobs.is_empty() => {
                 format!("service {name} still serves, and its earlier code may not suit the work of the jobs")
             }
-            Some(_) => return Ok(()),
+            Some((now, old)) => match self.missing_part(running, &old.spec, &now.spec) {
+                Some(part) => format!("the earlier code of {name} may need {part}, which it no longer has"),
+                None => {
+                    return require_no_risk(&risks::of_earlier_code(
+                        tables,
+                        &old.spec,
+                        &now.spec.with_code_of(&old.spec),
+                    ));
+                }
+            },
         };
         Err(ControlError::invalid(reason))
+    }
+
+    /// Returns a secret, a network or another service that `old` had around it, and that a later release has taken away.
+    fn missing_part(&self, running: &ApplicationSpec, old: &ServiceSpec, now: &ServiceSpec) -> Option<String> {
+        let parts = |spec: &ServiceSpec, application: &ApplicationSpec| {
+            let task = &spec.task_template;
+            let secrets = task.container.secrets.iter().map(|secret| format!("secret {}", secret.file.name));
+            let networks = task.networks.iter().map(|network| format!("network {}", network.target));
+            let services = application.services.iter().filter(|service| !service.spec.mode.is_job());
+            BTreeSet::from_iter(secrets.chain(networks).chain(services.map(|it| format!("service {}", it.spec.name))))
+        };
+        (&parts(old, &self.fallback.spec) - &parts(now, running)).pop_first()
     }
 
     fn require_working_fallback(&self, name: &str) -> Result<(), ControlError> {

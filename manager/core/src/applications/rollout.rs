@@ -384,7 +384,8 @@ fn end(
         RolloutResult::Failed(failure, failing) => match &fallback {
             Some(fallback) => {
                 let failed = FailedRelease { application: &ended, number, fallback, failing, timeout: rollout.timeout };
-                return fail(draft, &failed, *failure);
+                let watched = probation_of(application, rollout, Some(fallback.clone()), draft.now());
+                return fail(draft, &failed, *failure, watched);
             }
             None => Some(*failure),
         },
@@ -396,11 +397,25 @@ fn end(
     draft.put(ended)
 }
 
-/// Stores the application of a failed release, rolls back as far as that is safe, and tells the receivers of alerts.
-fn fail(draft: &mut Draft<'_>, failed: &FailedRelease<'_>, mut failure: ReleaseFailure) -> Result<(), ControlError> {
+/// Stores the application of a failed release, rolls back as far as that is safe, and tells the receivers of alerts. Unless
+/// the whole release is undone, its other services stay on `probation`.
+fn fail(
+    draft: &mut Draft<'_>,
+    failed: &FailedRelease<'_>,
+    mut failure: ReleaseFailure,
+    mut probation: Probation,
+) -> Result<(), ControlError> {
     let FailedRelease { application, number, .. } = *failed;
     draft.put(application.clone())?;
     failed.respond(draft, &mut failure);
+
+    probation.services.retain(|name| !failed.failing.contains_key(name));
+    probation.failing_requests = None;
+    if failure.rollback != AutomaticRollback::Whole && !probation.services.is_empty() {
+        let mut changed = Application::clone(draft.tables().applications.get(application.id).expect("it was stored"));
+        add_probation(&mut changed, probation);
+        draft.put(changed)?;
+    }
     if application.preview.is_none() {
         let event = problems::releases::of_failure(application, number, &failure);
         draft.change(|tables, tx| {
@@ -411,7 +426,8 @@ fn fail(draft: &mut Draft<'_>, failed: &FailedRelease<'_>, mut failure: ReleaseF
     record_result(draft, application, number, Some(failure))
 }
 
-/// Stores the result of release `number`. If it has already failed, `failure` is that of its rollback.
+/// Stores the result of release `number`. If it has already failed, `failure` is that of its rollback, or with a fallback
+/// that of a further service.
 fn record_result(
     draft: &mut Draft<'_>,
     application: &Application,
@@ -420,6 +436,10 @@ fn record_result(
 ) -> Result<(), ControlError> {
     let Some(found) = release(draft.tables(), application, number) else { return Ok(()) };
     let state = match (&found.state, failure) {
+        (ReleaseState::Failed(first), Some(second)) if second.fallback.is_some() => {
+            let notes = [format!("Before that, {}.", first.cause)].into_iter().chain(second.notes).collect();
+            ReleaseState::Failed(ReleaseFailure { notes, is_late: first.is_late, ..second })
+        }
         (ReleaseState::Failed(first), second) => {
             let rollback_error = second.map(|second| second.cause);
             ReleaseState::Failed(ReleaseFailure { rollback_error, ..first.clone() })
@@ -440,16 +460,20 @@ fn start_probation(draft: &Draft<'_>, application: &mut Application, rollout: &R
     let is_rollback = current.is_some_and(|current| current.reason.rollback_target().is_some());
     // The services that a successful release has started keep running.
     let fallback = fallback.map(|fallback| Fallback { stopped: BTreeSet::new(), ..fallback });
+    let probation = probation_of(application, rollout, fallback.filter(|_| !is_rollback), draft.now());
+    add_probation(application, probation);
+}
+
+fn probation_of(application: &Application, rollout: &Rollout, fallback: Option<Fallback>, now: Timestamp) -> Probation {
+    let services = rollout.services.clone();
+    Probation { release: application.current, started_at: now, services, fallback, failing_requests: None }
+}
+
+fn add_probation(application: &mut Application, probation: Probation) {
     if application.probations.len() >= PROBATIONS_MAX {
         application.probations.remove(0);
     }
-    application.probations.push(Probation {
-        release: application.current,
-        started_at: draft.now(),
-        services: rollout.services.clone(),
-        fallback: fallback.filter(|_| !is_rollback),
-        failing_requests: None,
-    });
+    application.probations.push(probation);
 }
 
 /// Fails a release whose service keeps crashing or fails its requests, or else ends the probations that are over.
@@ -471,7 +495,7 @@ fn check_probations(
                 return draft.put(checked);
             };
             let failed = FailedRelease { application: &checked, number, fallback, failing, timeout: TIMEOUT_DEFAULT };
-            return fail(draft, &failed, failure);
+            return fail(draft, &failed, failure, on_probation.clone());
         }
         match now.end_of_wait(on_probation.started_at, PROBATION_PERIOD) {
             Some(end) => wakeup.request(end),

@@ -104,8 +104,8 @@ pub(super) fn advance(
 pub(crate) fn check_not_deferred(tables: &Tables, service: &Service) -> Result<(), ControlError> {
     let Some(application) = tables.application(service.owner) else { return Ok(()) };
     let name = &service.spec.name;
-    let mut deferred = application.rollout.iter().flat_map(|rollout| &rollout.deferred).flat_map(|later| &later.specs);
-    if deferred.any(|spec| spec.name == *name) {
+    let deferred = application.rollout.as_ref().and_then(|rollout| rollout.deferred.as_ref());
+    if deferred.is_some_and(|later| later.leaving.contains(name) || later.specs.iter().any(|spec| spec.name == *name)) {
         let number = application.current;
         let message = format!(
             "release {number} has yet to change the routes or ports of {name}: wait for it, or cancel it (see 'skep \

@@ -1,5 +1,6 @@
 //! Finds the data that would lose its mount, or get a second writer (ADR 82).
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use skep_model::container::{Mount, MountKind};
@@ -9,59 +10,99 @@ use skep_model::risk::{Risk, RiskKind, RiskState};
 use skep_model::{Application, ServiceMode, ServiceSpec};
 use skep_tables::{Key, Tables};
 
+use super::{Change, Source};
 use crate::managed_volumes::{edit, rename, stored};
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
 
-/// The data of one service before and after a change.
-pub(super) struct MountChange<'a> {
-    pub(super) name: &'a str,
-    /// `None` if the service is new.
-    pub(super) old: Option<&'a ServiceSpec>,
-    /// The new version of the service. If it is removed, all other services, one of which may take its place.
-    pub(super) successors: Vec<&'a ServiceSpec>,
-}
+/// Returns a risk for each mount with data that its service, or the one that replaces it, would no longer have.
+///
+/// The user has already said what the `answered` volumes start with, and so has accepted that they replace others. The
+/// files of the `project` move with its directory.
+pub(super) fn lost_mounts(change: &Change<'_>) -> Vec<Risk> {
+    let Change { before, after, application, running, next, source } = *change;
+    let (answered, project) = match source {
+        Source::Files { answered, project } => (Some(answered), Some(&project.path).filter(|path| !path.is_empty())),
+        Source::Rollback => (None, None),
+    };
+    let names = BTreeSet::from_iter(running.services.iter().chain(&next.services).map(|service| &service.spec.name));
 
-impl MountChange<'_> {
-    /// Returns a risk for each mount with data that no successor has. The user has already said what the `answered`
-    /// volumes start with, and so has accepted that they replace others.
-    pub(super) fn lost_mounts(
-        &self,
-        before: &Tables,
-        after: &Tables,
-        application: &Application,
-        answered: &dyn Fn(&str) -> bool,
-    ) -> Vec<Risk> {
-        let name = self.name;
-        let mounts = match self.old {
-            Some(old) => old.task_template.container.mounts.clone(),
+    let mut risks = Vec::new();
+    for name in names {
+        let mounts = match running.service(name) {
+            Some(old) => old.spec.task_template.container.mounts.clone(),
             None => last_mounts(before, application, name),
         };
-        let others = || self.successors.iter().flat_map(|spec| &spec.task_template.container.mounts);
-
-        let mut risks = Vec::new();
+        let kept = next.service(name);
+        let successors = || next.services.iter().map(|it| &it.spec).filter(|it| kept.is_none() || it.name == *name);
         for mount in mounts.iter().filter(|mount| has_data(after, mount)) {
             let Mount { source, target, .. } = mount.of_first_replica();
-            let kind = if mount.kind == MountKind::Bind { "" } else { "volume " };
-            let sentence = match self.successors.iter().find(|spec| spec.name == name) {
-                Some(new) if is_dropped(mount, new) => format!(
-                    "Service {name} would no longer mount {kind}{source} at {target}. It would start without this data, \
-                     and a restart or a rollback could lose what it writes there."
-                ),
-                None if others().all(|other| other.of_first_replica().source != source) => {
-                    format!("Service {name} would be removed, and no service would use the data in {kind}{source}.")
-                }
-                Some(_) | None => continue,
+            let replacements =
+                || successors().flat_map(mounts_of).filter(|new| Path::new(&target).starts_with(&new.target));
+            let is_in_project = |new: &Mount| project.is_some_and(|path| Path::new(&new.source).starts_with(path));
+            if mount.kind == MountKind::Bind && replacements().any(is_in_project) {
+                continue;
+            }
+
+            let uses = |spec: &ServiceSpec| mounts_of(spec).any(|other| other.of_first_replica().source == source);
+            let goes_on = |spec: &ServiceSpec| {
+                uses(spec)
+                    && (!is_dropped(mount, spec) || running.service(&spec.name).is_some_and(|old| uses(&old.spec)))
             };
-            let mut risk = Risk::new(RiskKind::LostMount, source, sentence);
-            let mut replacements = others().filter(|other| Path::new(&target).starts_with(&other.target));
-            if replacements.any(|other| answered(&other.of_first_replica().source)) {
+            let data = describe(mount);
+            let sentence = match kept {
+                Some(new) if is_dropped(mount, &new.spec) => format!(
+                    "Service {name} would no longer mount {data}. It would start without this data, and a restart or a \
+                     rollback could lose what it writes there."
+                ),
+                Some(new) => match mounts_of(&new.spec).find(|new| hides_part(new, mount, &mounts)) {
+                    Some(new) => {
+                        format!("A new mount of {name} would hide the files that {data} has in {}.", new.target)
+                    }
+                    None => continue,
+                },
+                None if successors().any(goes_on) => continue,
+                None => format!("Service {name} would be removed, and no service would mount {data}."),
+            };
+            let mut risk = Risk::new(RiskKind::LostMount, &source, sentence);
+            if replacements().any(|new| answered.is_some_and(|all| all.contains(&new.of_first_replica().source))) {
                 risk.state = RiskState::Accepted;
             }
             risks.push(risk);
         }
-        risks
     }
+    risks
+}
+
+/// Returns a risk for each mount with data that the code of `earlier` had, and that it lacks in `next`.
+pub(super) fn missing_mounts(tables: &Tables, earlier: &ServiceSpec, next: &ServiceSpec) -> Vec<Risk> {
+    let missing = mounts_of(earlier).filter(|mount| has_data(tables, mount) && is_dropped(mount, next));
+    let risk = |mount: &Mount| {
+        let sentence = format!(
+            "The earlier code of {} would lack {}, and could lose what it writes there.",
+            next.name,
+            describe(mount)
+        );
+        Risk::new(RiskKind::LostMount, mount.of_first_replica().source, sentence)
+    };
+    missing.map(risk).collect()
+}
+
+fn mounts_of(spec: &ServiceSpec) -> impl Iterator<Item = &Mount> {
+    spec.task_template.container.mounts.iter()
+}
+
+/// Returns a phrase such as "volume shop_db at /data".
+fn describe(mount: &Mount) -> String {
+    let Mount { source, target, kind, .. } = mount.of_first_replica();
+    format!("{}{source} at {target}", if kind == MountKind::Bind { "" } else { "volume " })
+}
+
+/// Returns whether `new` puts another volume over a directory that `old` has held. `all` are the earlier mounts.
+fn hides_part(new: &Mount, old: &Mount, all: &[Mount]) -> bool {
+    let holders = all.iter().filter(|mount| Path::new(&new.target).starts_with(&mount.target));
+    let is_other_volume = new.local_volume().is_some() && !new.read_only && new.source != old.source;
+    is_other_volume && new.target != old.target && holders.max_by_key(|mount| mount.target.len()) == Some(old)
 }
 
 /// Returns a risk for each volume to which a further replica would write, unless the Compose file has `decided` that.
@@ -69,10 +110,10 @@ pub(super) fn second_writers(
     tables: &Tables,
     old: Option<&ServiceSpec>,
     new: &ServiceSpec,
-    decided: impl Fn(&str) -> bool,
+    decided: &BTreeSet<String>,
 ) -> Vec<Risk> {
     let risk = |volume: &str| Risk::new(RiskKind::SecondWriter, volume, describe_second_writer(&new.name, volume));
-    with_second_writer(tables, old, new).filter(|volume| !decided(volume)).map(risk).collect()
+    with_second_writer(tables, old, new).filter(|volume| !decided.contains(*volume)).map(risk).collect()
 }
 
 /// Returns whether a directory of a project is a volume with data.
@@ -174,15 +215,19 @@ fn has_data(tables: &Tables, mount: &Mount) -> bool {
 /// Returns whether a new spec has nothing, or other data, in the place of a mount.
 fn is_dropped(old: &Mount, new: &ServiceSpec) -> bool {
     let container = &new.task_template.container;
+    // The file or directory that a mount shows at the target of `old`.
+    let place = |mount: &Mount| {
+        let subpath = mount.volume_options.as_ref().map_or("", |options| &options.subpath);
+        let rest = Path::new(&old.target).strip_prefix(&mount.target).unwrap_or_else(|_| Path::new(""));
+        Path::new(&mount.of_first_replica().source).join(subpath).join(rest)
+    };
     let covering = container.mounts.iter().filter(|mount| Path::new(&old.target).starts_with(&mount.target));
     match covering.max_by_key(|mount| mount.target.len()) {
         Some(mount) if mount.read_only => false,
         Some(mount) => match mount.kind {
             MountKind::Tmpfs | MountKind::Image => true,
-            MountKind::Bind => old.kind != MountKind::Bind,
-            MountKind::Volume | MountKind::Cluster => {
-                old.kind != MountKind::Bind && mount.of_first_replica().source != old.of_first_replica().source
-            }
+            MountKind::Bind => place(mount) != place(old),
+            MountKind::Volume | MountKind::Cluster => old.kind != MountKind::Bind && place(mount) != place(old),
         },
         // The client sends a small file as a config.
         None => container.configs.iter().all(|config| config.file.name != old.target),

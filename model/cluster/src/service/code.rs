@@ -24,6 +24,8 @@ impl ServiceSpec {
         container.command.clone_from(&old.command);
         container.args.clone_from(&old.args);
         container.dir.clone_from(&old.dir);
+        // The earlier image may not know the present user.
+        container.user.clone_from(&old.user);
         container.healthcheck.clone_from(&old.healthcheck);
         container.env.clone_from(&old.env);
         container.configs.clone_from(&old.configs);

@@ -1,5 +1,6 @@
 //! Deployments and rollbacks ask before they lose data or let someone in.
 
+use skep_model::container::{MountKind, VolumeOptions};
 use skep_model::risk::RiskState;
 use skep_model::route::{ForwardAuth, RouteSecret};
 use skep_model::user::{Role, UserSpec};
@@ -51,6 +52,13 @@ fn change_of_routes_ports_and_mounts_asks_only_if_it_has_a_risk() {
         ("8000:80", "", "", "reopened:8000"),
         ("", "data:/data", "", "lost-mount:data"),
         ("data:/data", "", "lost-mount:data", ""),
+        ("data:/data", "data:/data, files:/data/files", "lost-mount:data", "lost-mount:files"),
+        (
+            "a.test:80, a.test/admin:80 10.0.0.1",
+            "a.test:80, b.test:80, a.test/admin:80 10.0.0.1",
+            "weaker-protection:b.test/admin",
+            "",
+        ),
     ] {
         let mut world = site(vec![written("api", "1", first)]);
         let next = compose(&world, vec![written("api", "2", second)]);
@@ -60,15 +68,80 @@ fn change_of_routes_ports_and_mounts_asks_only_if_it_has_a_risk() {
         compose_up(&mut world, vec![written("api", "2", second)]);
         let stored = &current(&world).risks;
         assert_eq!(stored.iter().filter(|risk| risk.state == RiskState::Accepted).count(), forward.len().min(1));
-        assert_eq!((risks_of_rollback(&world, false).as_str(), risks_of_rollback(&world, true).as_str()), (back, ""));
+        assert_eq!(risks_of_rollback(&world, false), back);
     }
+}
+
+#[test]
+fn earlier_code_asks_if_it_lacks_a_mount_or_gets_more_clients() {
+    for (first, second, expected) in [
+        ("a.test:80, 8000:80", "a.test:81 10.0.0.1, b.test:81, 8001:81, data:/data", ""),
+        ("data:/data", "data:/other", "lost-mount:data"),
+        ("", "6379:6379", "weaker-protection:6379"),
+        ("", "a.test:80", "weaker-protection:a.test"),
+        ("a.test:80 10.0.0.1", "a.test:80", "weaker-protection:a.test"),
+    ] {
+        let mut world = site(vec![written("api", "1", first)]);
+        compose_up(&mut world, vec![written("api", "dies-after-30", second)]);
+        assert_eq!(risks_of_rollback(&world, true), expected, "{first} to {second}");
+        watch(&mut world, 120);
+        check(&world, &[if expected.is_empty() { "at 3;" } else { "at 2;" }]);
+    }
+}
+
+#[test]
+fn rollback_asks_before_it_undoes_the_rotation_of_a_secret() {
+    let mut world = site(Vec::new());
+    let first = Deployment { secrets: secret("leaked"), ..compose(&world, vec![with_secret(service("api", "1"))]) };
+    submit(&mut world, first).unwrap();
+    finish(&mut world);
+    let id = world.tables.secrets.by_name("key").unwrap().id;
+    let data = SecretBytes::new("new".into());
+    execute(&mut world, Command::RotateSecret { id, data, origin: Origin::default() }).unwrap();
+    finish(&mut world);
+    assert_eq!([false, true].map(|code_only| risks_of_rollback(&world, code_only)), ["weaker-protection:key", ""]);
+}
+
+#[test]
+fn failure_of_a_replacing_release_keeps_the_protection_of_the_replaced_one() {
+    let mut world = site(vec![written("api", "1", "a.test:80")]);
+    for image in ["2", "bad"] {
+        let next = Deployment { force: true, ..compose(&world, vec![written("api", image, "a.test:80 10.0.0.1")]) };
+        submit(&mut world, next).unwrap();
+    }
+    finish(&mut world);
+    assert_has(&world, "api", "a.test:80 10.0.0.1");
 }
 
 #[test]
 fn removed_service_asks_unless_another_one_gets_its_data() {
     let world = site(vec![written("api", "1", ""), written("db", "1", "data:/data")]);
-    for (other, expected) in [("", "lost-mount:data"), ("data:/data", "")] {
+    for (other, expected) in [("", "lost-mount:data"), ("data:/other", "lost-mount:data"), ("data:/data", "")] {
         let next = compose(&world, vec![written("api", "1", ""), written("postgres", "1", other)]);
+        assert_eq!(risks_of(&world, &next), expected);
+    }
+}
+
+#[test]
+fn other_directory_of_a_host_or_of_a_volume_asks_unless_the_project_has_moved() {
+    let bind = |source: &str| Mount { kind: MountKind::Bind, source: source.into(), ..Mount::default() };
+    let part = |subpath: &str| {
+        let options = VolumeOptions { subpath: subpath.into(), ..VolumeOptions::default() };
+        Mount { source: "data".into(), volume_options: Some(options), ..Mount::default() }
+    };
+    let with_mount = |mount| {
+        let mut spec = service("db", "1");
+        Arc::make_mut(&mut spec.task_template).container.mounts.push(Mount { target: "/data".into(), ..mount });
+        vec![spec]
+    };
+    for (old, new, expected) in [
+        (part(""), part("db"), "lost-mount:data"),
+        (bind("/srv/db"), bind("/srv/typo"), "lost-mount:/srv/db"),
+        (bind("/old/db.conf"), bind("/project/db.conf"), ""),
+    ] {
+        let world = site(with_mount(old));
+        let mut next = compose(&world, with_mount(new));
+        next.project.path = "/project".into();
         assert_eq!(risks_of(&world, &next), expected);
     }
 }
@@ -83,7 +156,7 @@ fn new_password_asks_nothing_but_an_earlier_one_or_another_check_does() {
         Deployment { secrets: secret(users), ..compose(world, vec![spec]) }
     };
     let mut world = site(Vec::new());
-    for users in ["ada:a\neve:e", "ada:a"] {
+    for users in ["ada:a", "ada:a\neve:e", "ada:a"] {
         let deployment = with_users(&world, users, "/admins");
         submit(&mut world, deployment).unwrap();
         finish(&mut world);

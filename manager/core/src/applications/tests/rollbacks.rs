@@ -66,6 +66,36 @@ fn cluster_takes_the_first_safe_step() {
 }
 
 #[test]
+fn earlier_code_does_not_return_without_its_mounts_secrets_and_services() {
+    let api = |image, mount| written("api", image, mount);
+    let all = |api| vec![api, service("cache", "1")];
+    for (second, expected) in [
+        (all(with_secret(api("dies-after-8", "data:/other"))), "volume data at /data"),
+        (all(api("dies-after-8", "data:/data")), "secret key"),
+        (vec![with_secret(api("dies-after-8", "data:/data"))], "service cache"),
+    ] {
+        let mut world = site(Vec::new());
+        for services in [all(with_secret(api("1", "data:/data"))), second] {
+            let deployment = accepting(&world, Deployment { secrets: secret("a"), ..compose(&world, services) });
+            submit(&mut world, deployment).unwrap();
+            finish(&mut world);
+        }
+        watch(&mut world, 60);
+        check(&world, &["at 2;", expected]);
+    }
+}
+
+#[test]
+fn service_that_fails_after_another_one_gets_its_earlier_code_too() {
+    let mut world = site(vec![service("api", "1"), service("worker", "1"), service("mailer", "1")]);
+    let second = vec![service("api", "bad"), service("worker", "dies-after-20"), service("mailer", "2")];
+    compose_up(&mut world, [second, vec![job("migrate", "2")]].concat());
+    watch(&mut world, 400);
+    check(&world, &["at 4;", "; api:1 mailer:2 worker:1"]);
+    assert!(!world.tables.applications.has(Key::Changing));
+}
+
+#[test]
 fn failed_release_halts_again_what_it_has_started_and_keeps_what_a_user_has_protected_since() {
     let mut world = site(vec![written("api", "1", "a.test:80"), service("db", "1"), service("worker", "1")]);
     let id = world.tables.services.by_name("db").unwrap().id;

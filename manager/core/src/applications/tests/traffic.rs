@@ -49,6 +49,15 @@ fn renamed_service_gets_the_traffic_once_it_works() {
 }
 
 #[test]
+fn service_that_is_about_to_be_removed_refuses_an_update() {
+    let mut world = site(vec![written("www", "1", "a.test:80")]);
+    let renamed = compose(&world, vec![written("site", "2", "a.test:80")]);
+    submit(&mut world, renamed).unwrap();
+    let change = ServiceChange::Spec(Box::new(written("www", "1", "a.test:80 10.0.0.1")));
+    assert!(update_as(&mut world, Principal::Root, "www", change).unwrap_err().message.contains("has yet to change"));
+}
+
+#[test]
 fn split_service_keeps_its_version_until_the_new_one_has_its_pages() {
     let split = |image| vec![written("www", "2", "a.test:80"), written("api", image, "a.test/api:81")];
     let mut world = site(vec![written("www", "1", "a.test:80")]);
@@ -81,7 +90,7 @@ fn dependent_service_restarts_on_request_and_stops_first() {
     };
     let mut world = site(version("1"));
     compose_up(&mut world, version("2"));
-    let forced = Deployment { force_recreate: true, ..compose(&world, version("2")) };
+    let forced = Deployment { force_recreate: ["db".into()].into(), ..compose(&world, version("2")) };
     submit(&mut world, forced).unwrap();
     finish(&mut world);
     assert_eq!(world.tables.tasks.iter().filter(|task| task.service_name == "api").count(), 3);

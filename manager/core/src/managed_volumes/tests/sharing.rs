@@ -133,7 +133,8 @@ fn dropped_mount_needs_an_answer() {
             (&["data:/var/dta", "new:/var/data", "other:/other"], true),
             (&["other:/var/data"], true),
             (&["other:/var"], true),
-            (&["data:/var"], false),
+            (&["data:/var"], true),
+            (&["data:/var/data", "other:/other"], false),
         ] {
             let risks = format!("{:?}", lab.notes(&compose(&[service("db", mounts)])).risks);
             assert_eq!(risks.contains("no longer mount volume data at /var/data"), asks, "{mounts:?}");
