@@ -57,6 +57,12 @@ impl Timestamp {
         Self(self.0.saturating_add(i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)))
     }
 
+    /// Returns the time that is `duration` earlier.
+    #[must_use]
+    pub fn minus(self, duration: Duration) -> Self {
+        Self(self.0.saturating_sub(i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)))
+    }
+
     /// Parses an RFC 3339 time, or seconds since 1970 with an optional fraction. These are the
     /// formats of `--since`.
     pub fn parse(text: &str) -> Option<Self> {

@@ -8,14 +8,15 @@ pub(crate) mod mounts;
 mod values;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use skep_model::application::{ApplicationService, ApplicationSpec};
+use skep_model::application::{ApplicationService, ApplicationSpec, ReleaseReason};
 use skep_model::entry_points::EntryPoints;
 use skep_model::port::PortConfig;
 use skep_model::project::{Project, repository_address};
 use skep_model::risk::{Risk, RiskId, RiskKind, RiskState};
 use skep_model::route::Route;
-use skep_model::{Application, Service, ServiceSpec};
+use skep_model::{Application, Release, Service, ServiceSpec};
 use skep_tables::{Key, Tables};
 
 use crate::access::protection;
@@ -68,7 +69,12 @@ pub(crate) fn find(change: &Change<'_>) -> Vec<Risk> {
     }
 
     match change.source {
-        Source::Files { project, .. } => risks.extend(of_project(change, project)),
+        Source::Files { project, .. } => {
+            // The files may be older than the release that has closed an address.
+            let deleted = deleted_addresses(change);
+            risks.extend(reopenings(change).into_iter().filter(|risk| deleted.contains(&risk.subject)));
+            risks.extend(of_project(change, project));
+        }
         Source::Rollback => {
             // No file is missing: the earlier release has run with exactly these values.
             let lost = risks.iter_mut().filter(|risk| risk.kind == RiskKind::LostValue);
@@ -150,7 +156,20 @@ fn with_closed(change: &Change<'_>, mut running: EntryPoints) -> EntryPoints {
     running
 }
 
-/// Returns the routes and ports that a rollback opens. A service without replicas counts as closed.
+/// Returns the routes and ports that an earlier successful deployment has had, and that the last one lacks.
+fn deleted_addresses(change: &Change<'_>) -> BTreeSet<String> {
+    let mut deployed = releases(change.before, change.application);
+    deployed.retain(|release| release.has_ever_succeeded() && release.reason == ReleaseReason::Deployment);
+    let addresses = |release: &Arc<Release>| {
+        let EntryPoints { routes, ports } = EntryPoints::of(specs(&release.spec));
+        let routes = routes.into_iter().map(|(_, route)| route.address());
+        BTreeSet::from_iter(routes.chain(ports.iter().map(|(_, port)| port.label())))
+    };
+    let last = deployed.pop().map(addresses).unwrap_or_default();
+    deployed.into_iter().flat_map(addresses).filter(|address| !last.contains(address)).collect()
+}
+
+/// Returns the routes and ports that a change opens. A service without replicas counts as closed.
 fn reopenings(change: &Change<'_>) -> Vec<Risk> {
     let is_on = |spec: &&ServiceSpec| !spec.is_scaled_to_zero();
     let running = EntryPoints::of(specs(change.running).filter(is_on));

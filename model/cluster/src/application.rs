@@ -75,9 +75,6 @@ pub struct Application {
     pub preview_settings: Option<PreviewSettings>,
     #[added]
     pub host_names: HostNames,
-    /// The names of the services whose start page fails for all visitors, after the probation of the current release.
-    #[added]
-    pub unavailable_services: BTreeSet<String>,
     /// The images that its deployers have got, oldest first. They may also use those of its services and releases.
     #[added]
     pub images: Vec<OwnedImage>,
@@ -119,7 +116,6 @@ impl Application {
             preview_settings: None,
             images: Vec::new(),
             registry_logins: Vec::new(),
-            unavailable_services: BTreeSet::new(),
             undone_jobs: BTreeSet::new(),
             repositories: BTreeSet::new(),
             directory_digests: BTreeMap::new(),
@@ -138,10 +134,8 @@ impl Application {
 /// The host names of the containers whose services set none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
 pub enum HostNames {
-    /// An earlier version of Skep has stored the application, and the leader has yet to record the names.
-    #[default]
-    Unrecorded,
     /// Each task has the short ID of its container, as in Swarm.
+    #[default]
     PerTask,
     /// Each replica keeps its name. The map has the names that replicas had before, by the key of the service in the
     /// Compose file and the slot. All other names are derived from these two.
@@ -176,10 +170,7 @@ pub struct FailingRequests {
     pub service: String,
     /// A sentence with the figures.
     pub cause: String,
-    /// Whether so many requests have failed, for so long, that the release is rolled back.
-    pub is_clear: bool,
     /// Whether none of the recent requests has succeeded.
-    #[added]
     pub is_outage: bool,
 }
 
@@ -229,6 +220,9 @@ pub struct Fallback {
     /// The names of the jobs that have completed since. Their work, such as a migration, may not suit the earlier code.
     #[added]
     pub jobs: BTreeSet<String>,
+    /// The value of [`Application::admin_protection`] at that time.
+    #[added]
+    pub admin_protection: EntryPoints,
 }
 
 /// One version of an application.

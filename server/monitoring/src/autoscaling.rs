@@ -40,7 +40,7 @@ pub async fn run(state: Arc<DaemonState>, manager: Manager, rounds: Loop) {
 async fn report(state: &DaemonState, manager: &Manager) -> Result<(), ApiError> {
     let tables = manager.stale_view();
     let routes = crate::metrics::route_traffic(state, &tables).await;
-    let samples = requests_to(state, &tables, &watched_services(&tables, &routes)).await;
+    let samples = requests_to(state, &tables, &watched_services(&tables)).await;
     if tables.services.iter().any(|service| !service.spec.routes.is_empty()) {
         manager.execute(Principal::Root, Command::ReportTraffic { routes }).await?;
     }

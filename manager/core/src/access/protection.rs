@@ -39,18 +39,47 @@ pub(crate) fn weakenings(tables: &Tables, old: &EntryPoints, new: &EntryPoints) 
         found.extend(loss.map(|loss| (address.clone(), format!("The route {address} {loss}."))));
     }
 
+    // A route that strips its prefix leads to all paths of its port.
+    let is_new = |added: &Route| !old.routes.iter().any(|(_, it)| it.strip_prefix && it.address() == added.address());
+    for (service, added) in new.routes.iter().filter(|(_, route)| route.strip_prefix && is_new(route)) {
+        for path in routes_to(old, service, added.port).filter(|route| !route.path.is_empty() && !route.strip_prefix) {
+            let detour = Route { path: format!("{}{}", added.path, path.path), ..added.clone() };
+            if new.serving_pages(&detour).is_some_and(|(_, route)| lost_protection(tables, path, route).is_some()) {
+                let address = detour.address();
+                found.insert(
+                    address.clone(),
+                    format!("The route {address} lacks the protection of {}.", path.address()),
+                );
+            }
+        }
+    }
+
     for (service, port) in &new.ports {
         let mut before = Vec::from_iter(old.with_number(port).map(|(_, old)| old));
         if before.is_empty() {
             let own = old.ports.iter().filter(|(name, _)| name == service).map(|(_, old)| old);
             before.extend(own.filter(|old| (old.protocol, old.target_port) == (port.protocol, port.target_port)));
         }
-        if !before.is_empty() && before.iter().all(|old| admits_more(port, old)) {
-            found
-                .insert(port.label(), format!("The port {} of service {service} admits more addresses.", port.label()));
-        }
+        let is_bypassed = |route: &&Route| {
+            route.basic_auth.is_some() || route.forward_auth.is_some() || !covers(&route.allow, &port.allow)
+        };
+        let loss = match routes_to(old, service, port.target_port).find(is_bypassed) {
+            _ if !before.is_empty() && before.iter().all(|old| admits_more(port, old)) => {
+                "admits more addresses".into()
+            }
+            Some(route) if before.is_empty() && !port.is_local() => {
+                format!("lacks the protection of {}", route.address())
+            }
+            Some(_) | None => continue,
+        };
+        found.insert(port.label(), format!("The port {} of service {service} {loss}.", port.label()));
     }
     found
+}
+
+/// Returns the routes that lead to a port of a service.
+fn routes_to<'a>(all: &'a EntryPoints, service: &'a str, port: u16) -> impl Iterator<Item = &'a Route> {
+    all.routes.iter().filter(move |(name, route)| name == service && route.port == port).map(|(_, route)| route)
 }
 
 /// Returns a clause about the protection that the address of `wanted` loses, if any.
@@ -63,8 +92,7 @@ fn route_weakness(tables: &Tables, old: &EntryPoints, new: &EntryPoints, wanted:
             return loss;
         }
     }
-    let others = old.routes.iter().filter(|(name, other)| name == service && other.port == route.port);
-    let mut others = Vec::from_iter(others.map(|(_, other)| other));
+    let mut others = Vec::from_iter(routes_to(old, service, route.port));
     let has_path = |other: &&Route| {
         let place = Route { host: other.host.clone(), ..wanted.clone() };
         old.serving(&place).is_some_and(|(_, serving)| serving == *other)
@@ -191,7 +219,7 @@ pub(super) fn record(draft: &mut Draft<'_>) -> Result<(), ControlError> {
 pub(super) fn check(draft: &Draft<'_>) -> Result<(), ControlError> {
     for application in changed_applications(draft) {
         let missing = |tables| weakenings(tables, &application.admin_protection, &entry_points(tables, &application));
-        // An automatic rollback may have undone the admin's change.
+        // The record may be stricter than what runs, for example while a release waits.
         let known = missing(draft.base());
         let new =
             Vec::from_iter(missing(draft.tables()).into_iter().filter(|(subject, _)| !known.contains_key(subject)));

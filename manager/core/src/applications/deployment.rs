@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_model::application::{
-    ApplicationSpec, Fallback, RELEASES_MAX, ReleaseFailure, ReleaseReason, ReleaseState, Rollout, TIMEOUT_DEFAULT,
+    ApplicationSpec, Fallback, RELEASES_MAX, ReleaseReason, ReleaseState, Rollout, TIMEOUT_DEFAULT,
 };
 use skep_model::owner::{Author, Trust};
 use skep_model::risk::{Risk, RiskKind, RiskState};
@@ -12,7 +12,7 @@ use skep_model::user::Principal;
 use skep_model::{Application, Meta, ObjectKey, Release, ReleaseId, Service, Task, TaskState, Timestamp};
 use skep_tables::Tables;
 
-use super::request::{self, Deployment, Notes, RolloutOptions};
+use super::request::{self, Deployment, Notes, RolloutOptions, ServiceRequest};
 use super::services::{self, Direction};
 use super::{directories, predecessors, probation, sharing, versions};
 use crate::access::ownership::{deployers, ensure_application};
@@ -104,7 +104,20 @@ pub(crate) fn deploy(
     let risks = notes.risks.clone();
     let new = NewRelease { id, spec: next, reason: ReleaseReason::Deployment, services: watched, risks };
     release_changes(draft, &application, deployment, &spec, new)?;
+    skip_unselected_dependencies(draft, deployment)?;
     kept.renamed.iter().try_for_each(|(old, new)| rename::update_specs(draft, old, new))
+}
+
+/// Lets a changed service start at once if the user has left out all of its dependencies, as with `--no-deps`.
+fn skip_unselected_dependencies(draft: &mut Draft<'_>, deployment: &Deployment) -> Result<(), ControlError> {
+    for ServiceRequest { spec, .. } in &deployment.services {
+        let Some(service) = draft.tables().services.by_name(&spec.name) else { continue };
+        let is_alone = spec.depends_on.iter().all(|dependency| deployment.unselected.contains(&dependency.service));
+        if is_alone && service.awaits_dependencies && draft.base().services.get(service.id) != Some(service) {
+            draft.put(Service { awaits_dependencies: false, ..Service::clone(service) })?;
+        }
+    }
+    Ok(())
 }
 
 /// Sets [`skep_model::ServiceSpec::chosen_by`]. Unchanged code keeps its authors, unless one of them was removed: whoever
@@ -192,7 +205,8 @@ fn release_changes(
     if state != Some(&ReleaseState::Succeeded) {
         watched.extend(names.cloned());
     } else if version == Version::Same && watched.is_empty() {
-        watched.extend(names.filter(|name| !is_up(tables, name, draft.now())).cloned());
+        let is_up = |service| readiness_of(tables, service, draft.now()).is_up();
+        watched.extend(names.filter(|name| !tables.services.by_name(name).is_some_and(is_up)).cloned());
         if watched.is_empty() {
             return Ok(());
         }
@@ -294,11 +308,6 @@ fn readiness_of(tables: &Tables, service: &Arc<Service>, now: Timestamp) -> Read
     readiness::assess(tables, service, now, tables.index).readiness
 }
 
-fn is_up(tables: &Tables, name: &str, now: Timestamp) -> bool {
-    let service = tables.services.by_name(name);
-    service.is_some_and(|service| readiness_of(tables, service, now).is_up())
-}
-
 /// Starts the services of `spec` that are stopped, have failed for good, or have a paused update.
 /// For a new version, also runs all jobs again. Adds the services to `changed`.
 fn restart_stalled(
@@ -370,17 +379,11 @@ pub(super) fn start_release(
     let number = earlier.last().map_or(1, |newest| newest.number + 1);
     services.retain(|name| spec.service(name).is_some());
     let target = reason.rollback_target();
-    let further_back = if target.is_none() { fail_doubtful_release(draft, application, &services)? } else { None };
-    let mut fallback = further_back.or_else(|| fallback(before, application, draft.now()));
-    if let Some(fallback) = &mut fallback {
-        let stopped = services_of(before, application).filter(|service| service.stopped && !service.spec.mode.is_job());
-        fallback.stopped.extend(stopped.map(|service| service.spec.name.clone()));
-    }
     let rollout = Rollout {
         started_at: draft.now(),
         timeout: options.timeout.unwrap_or(TIMEOUT_DEFAULT),
         services,
-        fallback: fallback.filter(|_| !options.no_rollback),
+        fallback: fallback(before, application, draft.now()).filter(|_| !options.no_rollback),
         undoes: None,
         has_deadline: options.timeout.is_some(),
         deferred: None,
@@ -401,13 +404,7 @@ pub(super) fn start_release(
     let needed = rollout.fallback.as_ref().map(|fallback| fallback.release);
     // The deployment may have changed the application's trust and grants.
     let changed = draft.tables().applications.get(application.id).map_or(application, AsRef::as_ref);
-    draft.put(Application {
-        current: number,
-        rollout: Some(rollout),
-        removal: None,
-        unavailable_services: BTreeSet::new(),
-        ..changed.clone()
-    })?;
+    draft.put(Application { current: number, rollout: Some(rollout), removal: None, ..changed.clone() })?;
 
     let last_good = earlier.iter().rfind(|release| release.state == ReleaseState::Succeeded).map(|good| good.number);
     // The target stays, so that the user can repeat a rollback in the other way.
@@ -420,40 +417,13 @@ pub(super) fn start_release(
     Ok(())
 }
 
-/// Fails the current release if it is on probation and does not work, so that a failed hotfix goes further back. Returns
-/// the state before that release. `changed` are the services of the hotfix.
-fn fail_doubtful_release(
-    draft: &mut Draft<'_>,
-    application: &Application,
-    changed: &BTreeSet<String>,
-) -> Result<Option<Fallback>, ControlError> {
-    let before = draft.base();
-    let on_probation = application
-        .probations
-        .iter()
-        .find(|probation| probation.release == application.current && probation.fallback.is_some());
-    let (Some(on_probation), Some(current)) = (on_probation, release(before, application, application.current)) else {
-        return Ok(None);
-    };
-    let Some(cause) = probation::doubt(before, application, on_probation, changed, draft.now()) else {
-        return Ok(None);
-    };
-
-    if current.state == ReleaseState::Succeeded {
-        let state = ReleaseState::Failed(ReleaseFailure { cause, is_late: true, ..ReleaseFailure::default() });
-        draft.put(Release { state, ..Release::clone(current) })?;
-    }
-    let mut ended = draft.tables().applications.get(application.id).map_or(application, AsRef::as_ref).clone();
-    ended.probations.retain(|probation| probation.release != current.number);
-    draft.put(ended)?;
-    Ok(on_probation.fallback.clone())
-}
-
 /// Returns the state of an application before a new release, unless it has never worked.
 fn fallback(tables: &Tables, application: &Application, now: Timestamp) -> Option<Fallback> {
-    if let Some(inherited) = application.rollout.as_ref().and_then(|it| probation::fallback_of(tables, application, it))
-    {
-        return Some(inherited);
+    let stopped = services_of(tables, application).filter(|service| service.stopped && !service.spec.mode.is_job());
+    let stopped = BTreeSet::from_iter(stopped.map(|service| service.spec.name.clone()));
+    let unfinished = application.rollout.as_ref();
+    if let Some(inherited) = unfinished.and_then(|rollout| probation::fallback_of(tables, application, rollout)) {
+        return Some(Fallback { stopped: &inherited.stopped | &stopped, ..inherited });
     }
     // After `docker stack rm`, there is nothing to keep running.
     services_of(tables, application).next()?;
@@ -470,7 +440,8 @@ fn fallback(tables: &Tables, application: &Application, now: Timestamp) -> Optio
         release: application.current,
         spec: Arc::new(spec),
         failing: probation::failing_services(tables, application, now),
-        stopped: BTreeSet::new(),
+        stopped,
         jobs: BTreeSet::new(),
+        admin_protection: application.admin_protection.clone(),
     })
 }

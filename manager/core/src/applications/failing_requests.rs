@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use skep_model::application::{FailingRequests, Probation, ReleaseState};
-use skep_model::route::Route;
 use skep_model::{
     Application, Extensible, NodeState, Owner, Service, ServiceId, ServiceMode, Task, TaskState, Timestamp,
 };
@@ -18,7 +17,6 @@ use skep_tables::{Key, Tables, Transaction};
 
 use crate::outcome::Outcome;
 use crate::queries::releases::{release, releases, services_of};
-use crate::routes::route_errors::RouteTraffic;
 use crate::services::listening::{self, Novelty};
 
 /// The length of a [`RequestSample`].
@@ -26,16 +24,14 @@ pub const SAMPLE_PERIOD: Duration = Duration::from_secs(5);
 /// The number of samples that a node keeps for a service. A further one replaces the oldest.
 pub const SAMPLES_MAX: usize = 720;
 
-/// The number of failed requests, and of periods with failed requests, that cause a rollback. A short burst does not.
-const CLEAR: (u64, usize) = (10, 4);
-/// The same for a doubt, which only keeps a later release from returning to this one.
-const DOUBTFUL: (u64, usize) = (5, 2);
+/// The number of failed requests that cause a rollback.
+const FAILED_MIN: u64 = 10;
+/// The number of periods over which they must be spread. A short burst causes no rollback.
+const PERIODS_MIN: usize = 4;
 /// The number of requests just before the release that show whether an outage had begun.
 const LAST_REQUESTS: u64 = 20;
 /// The rise of the share of failed requests, in percent, that counts if none failed before.
 const RISE_MIN: u64 = 10;
-/// The age up to which a request shows whether a service is available.
-const RECENT: Duration = Duration::from_secs(300);
 
 /// The requests that a service has got in one [`SAMPLE_PERIOD`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
@@ -85,11 +81,6 @@ impl RequestSample {
         self.start_page_failed = self.start_page_failed.saturating_add(other.start_page_failed);
     }
 
-    /// Returns whether the start page fails for everyone who asks for it.
-    const fn is_start_page_down(self) -> bool {
-        self.start_page_failed > 0 && self.start_page_served == 0
-    }
-
     const fn count(self) -> u64 {
         self.served.count.saturating_add(self.failed.count)
     }
@@ -106,20 +97,10 @@ fn current_probation(application: &Application) -> Option<&Probation> {
 }
 
 /// Returns the services whose requests the leader needs. An unchanged service counts, too: it may pass its requests on.
-///
-/// `traffic` has the recent responses of all routes, by their addresses.
-pub fn watched_services<'a>(tables: &'a Tables, traffic: &BTreeMap<String, RouteTraffic>) -> Vec<&'a Arc<Service>> {
-    let has_errors = |route: &Route| {
-        traffic.get(&route.address()).is_some_and(|traffic| traffic.last_five_minutes.errors >= CLEAR.0)
-    };
-    let is_watched = |service: &&Arc<Service>| {
-        let Some(application) = tables.application(service.owner) else { return false };
-        let routes = &service.spec.routes;
-        current_probation(application).is_some() && !routes.is_empty()
-            || routes.iter().any(has_errors)
-            || application.unavailable_services.contains(&service.spec.name)
-    };
-    tables.services.iter().filter(is_watched).collect()
+pub fn watched_services(tables: &Tables) -> Vec<&Arc<Service>> {
+    let on_probation = tables.applications.iter().filter(|application| current_probation(application).is_some());
+    let services = on_probation.flat_map(|application| services_of(tables, application));
+    services.filter(|service| !service.spec.routes.is_empty()).collect()
 }
 
 /// Stores the findings for the current releases. `samples` are those of all nodes, in any order.
@@ -128,24 +109,11 @@ pub(crate) fn observe(
     tx: &mut Transaction,
     samples: &BTreeMap<ServiceId, Vec<RequestSample>>,
 ) -> Outcome {
-    for application in tables.applications.iter().filter(|application| application.rollout.is_none()) {
-        let Some(probation) = current_probation(application) else {
-            let unavailable_services = services_of(tables, application)
-                .filter(|service| {
-                    samples
-                        .get(&service.id)
-                        .is_some_and(|samples| is_unavailable(tables, application, service, samples, tx.at))
-                })
-                .map(|service| service.spec.name.clone())
-                .collect();
-            if unavailable_services != application.unavailable_services {
-                tx.update(Application { unavailable_services, ..Application::clone(application) });
-            }
-            continue;
-        };
+    for application in tables.applications.iter() {
+        let Some(probation) = current_probation(application) else { continue };
         let judge =
             |service: &Arc<Service>| judge(tables, application, probation, service, samples.get(&service.id)?, tx.at);
-        let finding = services_of(tables, application).filter_map(judge).max_by_key(|finding| finding.is_clear);
+        let finding = services_of(tables, application).find_map(judge);
         if finding != probation.failing_requests {
             let mut changed = Application::clone(application);
             for current in changed.probations.iter_mut().filter(|other| other.release == probation.release) {
@@ -155,34 +123,6 @@ pub(crate) fn observe(
         }
     }
     Outcome::Done
-}
-
-/// Returns whether the start page of a service keeps failing, although everything that it can reach runs. Other pages do
-/// not count: anyone can provoke errors there, and would prevent a rollback.
-fn is_unavailable(
-    tables: &Tables,
-    application: &Application,
-    service: &Service,
-    samples: &[RequestSample],
-    now: Timestamp,
-) -> bool {
-    let changed_at = releases(tables, application).iter().map(|release| release.meta.updated_at).max().unwrap_or(now);
-    let Some(since) = undisturbed_since(tables, service, &BTreeSet::new(), changed_at, now) else { return false };
-
-    // Some programs have never had a start page. Any other page then shows that they work.
-    let last_age =
-        |has_worked: fn(&&RequestSample) -> bool| samples.iter().filter(has_worked).map(|sample| sample.age_secs).min();
-    let worked = last_age(|sample| sample.start_page_served > 0).or_else(|| last_age(|sample| sample.served.count > 0));
-    let age_max = now.since(since.max(changed_at)).min(RECENT).as_secs().min(worked.unwrap_or(u64::MAX));
-
-    let mut failed = 0_u64;
-    let mut periods = BTreeSet::new();
-    for sample in samples.iter().filter(|sample| sample.age_secs < age_max && sample.is_start_page_down()) {
-        failed = failed.saturating_add(sample.start_page_failed);
-        periods.insert(sample.age_secs / SAMPLE_PERIOD.as_secs());
-    }
-    let (failed_min, periods_min) = CLEAR;
-    failed >= failed_min && periods.len() >= periods_min
 }
 
 fn judge(
@@ -220,8 +160,7 @@ fn judge(
 
     let before = baseline(before.into_values());
     let after = Vec::from_iter(after.into_values());
-    let clear = rise(before, &after, CLEAR);
-    let recent = clear.or_else(|| rise(before, &after, DOUBTFUL))?;
+    let recent = rise(before, &after)?;
     let name = &service.spec.name;
     let cause = format!(
         "{} of the last {} requests to service {name} have failed or hung ({} %), and {} of {} before the release",
@@ -231,12 +170,7 @@ fn judge(
         before.failed.count,
         before.count()
     );
-    Some(FailingRequests {
-        service: name.clone(),
-        cause,
-        is_clear: clear.is_some(),
-        is_outage: recent.served.count == 0,
-    })
+    Some(FailingRequests { service: name.clone(), cause, is_outage: recent.served.count == 0 })
 }
 
 /// Returns all requests before a release, or the last ones if more of these have failed.
@@ -253,18 +187,14 @@ fn baseline(latest_first: impl Iterator<Item = RequestSample>) -> RequestSample 
 }
 
 /// Returns the latest requests if enough of them have failed, and if their share is clearly higher than `before`.
-fn rise(
-    before: RequestSample,
-    latest_first: &[RequestSample],
-    (failed_min, periods_min): (u64, usize),
-) -> Option<RequestSample> {
+fn rise(before: RequestSample, latest_first: &[RequestSample]) -> Option<RequestSample> {
     // A service that has recovered was only warming up. The latest period is not complete yet.
     latest_first.iter().take(2).find(|sample| sample.failed.count > 0)?;
 
     let mut recent = RequestSample::default();
     let mut periods = 0;
     let mut samples = latest_first.iter();
-    while recent.failed.count < failed_min || periods < periods_min {
+    while recent.failed.count < FAILED_MIN || periods < PERIODS_MIN {
         let sample = samples.next()?;
         recent.add(*sample);
         periods += usize::from(sample.failed.count > 0);
@@ -273,7 +203,8 @@ fn rise(
     // The only client with errors provokes them if all others are content, or if only its own input fails.
     let client = recent.failed.only_client;
     // Behind a CDN, all visitors can have one address, while a monitor with another one gets its own page.
-    let has_lost_start_page = before.start_page_served > 0 && recent.is_start_page_down();
+    let has_lost_start_page =
+        before.start_page_served > 0 && recent.start_page_failed > 0 && recent.start_page_served == 0;
     let are_others_content = recent.served.count > 0 && recent.served.only_client != client && !has_lost_start_page;
     let is_only_user = before.served.only_client == client;
     let is_provoked = client.is_some() && (are_others_content || !recent.has_plain_failure && !is_only_user);

@@ -35,7 +35,8 @@ pub(super) fn find_fault(
     }
 
     let changed = probation.services.iter().filter_map(|name| tables.service_of(application.owner(), name));
-    let mut crashes = Vec::from_iter(changed.filter_map(|service| crashes_of(tables, service, probation, now)));
+    let mut crashes =
+        Vec::from_iter(changed.filter_map(|service| crashes_of(tables, service, probation.started_at, now)));
     crashes.retain(|found| has_released_version(tables, application, probation, &found.fault.service));
     if let Some(index) = crashes.iter().position(|found| found.fails_release) {
         // Services with the same image often crash together, but not at the same moment.
@@ -44,8 +45,7 @@ pub(super) fn find_fault(
         return Some((crashes.swap_remove(index).fault, failing));
     }
 
-    let requests = probation.failing_requests.as_ref();
-    let requests = requests.filter(|requests| requests.is_clear && probation.release == application.current)?;
+    let requests = probation.failing_requests.as_ref().filter(|_| probation.release == application.current)?;
     let service = tables.service_of(application.owner(), &requests.service)?.clone();
     let fault = Fault { service, detail: requests.cause.clone(), task: None };
     Some((fault, [(requests.service.clone(), !requests.is_outage)].into()))
@@ -93,55 +93,23 @@ pub(super) fn fallback_of(tables: &Tables, application: &Application, rollout: &
     Some(fallback)
 }
 
-/// Returns the reason why a release that is still on probation is no state to return to. `changed` are the services that
-/// the next release changes.
-pub(super) fn doubt(
-    tables: &Tables,
-    application: &Application,
-    probation: &Probation,
-    changed: &BTreeSet<String>,
-    now: Timestamp,
-) -> Option<String> {
-    if let Some(failing) = &probation.failing_requests {
-        return Some(failing.cause.clone());
-    }
-    let mut services =
-        probation.services.intersection(changed).filter_map(|name| tables.service_of(application.owner(), name));
-    let crashing = services.find(|service| is_crashing(tables, service, now))?;
-    Some(format!("service {} was crashing when the next release began", crashing.spec.name))
-}
-
-/// Returns the names of the services in and around an application that have failed, crash or are unavailable.
+/// Returns the names of the services in and around an application that have failed or keep crashing.
 pub(super) fn failing_services(tables: &Tables, application: &Application, now: Timestamp) -> BTreeSet<String> {
     let has_failed = |service: &Arc<Service>| {
         !service.spec.mode.is_job()
             && tables.tasks_of_service(service.id).all(|task| task.status.state != TaskState::Running)
             && readiness::assess(tables, service, now, 0).readiness == Readiness::Failed
     };
-    let failing = reachable_services(tables, application.owner())
-        .filter(|service| is_crashing(tables, service, now) || has_failed(service));
-    failing.map(|service| service.spec.name.clone()).chain(application.unavailable_services.clone()).collect()
-}
-
-/// Returns whether a service has crashed twice in the last minutes, or stays down after a crash.
-fn is_crashing(tables: &Tables, service: &Arc<Service>, now: Timestamp) -> bool {
-    let Some(blamed_since) = dependencies_up_since(tables, service) else { return false };
-    let progress = readiness::assess(tables, service, now, 0);
-    let is_crash = |task: &&Arc<Task>| {
-        let ended_at = task.meta.updated_at;
-        task.status.state == TaskState::Failed
-            && task.status.interruption.is_none()
-            && ended_at >= blamed_since
-            && now.since(ended_at) < PROBATION_PERIOD
+    let is_crashing = |service: &Arc<Service>| {
+        let crashes = crashes_of(tables, service, now.minus(PROBATION_PERIOD), now);
+        crashes.is_some_and(|found| found.fails_release && now.since(found.last_at) < LONG_RUN)
     };
-    let has_recovered = tables
-        .tasks_of_service(service.id)
-        .any(|task| task.is_runnable() && task.running_since.is_some_and(|since| now.since(since) >= LONG_RUN));
-    let crashes = progress.failed.iter().filter(is_crash).count();
-    !service.spec.mode.is_job() && !has_recovered && (crashes >= 2 || crashes == 1 && progress.has_given_up)
+    let failing =
+        reachable_services(tables, application.owner()).filter(|service| is_crashing(service) || has_failed(service));
+    failing.map(|service| service.spec.name.clone()).collect()
 }
 
-/// The crashes of a service during a probation.
+/// The crashes of a service in the [`PROBATION_PERIOD`] after some time.
 struct Crashes {
     fault: Fault,
     last_at: Timestamp,
@@ -151,8 +119,8 @@ struct Crashes {
     serves: bool,
 }
 
-fn crashes_of(tables: &Tables, service: &Arc<Service>, probation: &Probation, now: Timestamp) -> Option<Crashes> {
-    let period = probation.started_at..=probation.started_at.plus(PROBATION_PERIOD);
+fn crashes_of(tables: &Tables, service: &Arc<Service>, start: Timestamp, now: Timestamp) -> Option<Crashes> {
+    let period = start..=start.plus(PROBATION_PERIOD);
     // Exit code 0 is no crash: many queue workers exit after a while on purpose, and rely on their restart.
     let has_crashed =
         |task: &Arc<Task>| task.status.state == TaskState::Failed && period.contains(&task.meta.updated_at);

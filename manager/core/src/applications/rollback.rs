@@ -141,8 +141,8 @@ fn return_to(
     application: &Application,
     spec: &ApplicationSpec,
 ) -> Result<BTreeSet<String>, ControlError> {
-    let current = release(draft.tables(), application, application.current);
-    let released = current.iter().flat_map(|current| &current.spec.services);
+    // An unfinished release may not have removed the services of its predecessors yet.
+    let released = releases(draft.tables(), application).into_iter().flat_map(|release| &release.spec.services);
     let removed = Vec::from_iter(released.map(|service| service.spec.name.clone()));
     let mut changed = services::apply(draft, application, spec, &removed, Direction::Back)?;
     services::stop_unfinished_jobs(draft, application)?;
@@ -249,7 +249,13 @@ impl FailedRelease<'_> {
             deferred: None,
         };
         let stored = draft.tables().applications.get(application.id).map_or(application, AsRef::as_ref);
-        draft.put(Application { current: fallback.release, rollout: Some(rollout), ..stored.clone() })?;
+        let admin_protection = fallback.admin_protection.clone();
+        draft.put(Application {
+            current: fallback.release,
+            rollout: Some(rollout),
+            admin_protection,
+            ..stored.clone()
+        })?;
         Ok(notes)
     }
 

@@ -101,22 +101,18 @@ pub(crate) fn cancel(draft: &mut Draft<'_>, owner: Owner, cause: &str) -> Result
     abandon(draft, owner, cause)?;
     let Some(application) = draft.base().application(owner) else { return Ok(()) };
     let name = &application.name;
-    match release(draft.tables(), application, application.current).map(|current| &current.state) {
-        Some(ReleaseState::Failed(failure)) if application.rollout.as_ref().is_some_and(|it| it.undoes.is_none()) => {
-            match (&failure.rollback, &failure.rollback_error) {
-                (AutomaticRollback::Whole, _) => Ok(()),
-                (_, Some(reason)) => Err(ControlError::invalid(format!(
-                    "cannot undo this deployment: {}. Use 'skep rollback -p {name}'",
-                    reason.trim_end_matches('.')
-                ))),
-                (_, None) => Err(ControlError::invalid(
-                    "this deployment is the first or has --no-rollback, so its services would start anyway: use 'skep \
-                     down', which keeps the volumes",
-                )),
-            }
+    let was_deploying = application.rollout.as_ref().is_some_and(|rollout| rollout.undoes.is_none());
+    let current = release(draft.tables(), application, application.current).filter(|_| was_deploying);
+    let Some(ReleaseState::Failed(failure)) = current.map(|current| &current.state) else { return Ok(()) };
+    Err(ControlError::invalid(match (&failure.rollback, &failure.rollback_error) {
+        (AutomaticRollback::Whole, _) => return Ok(()),
+        (_, Some(reason)) => {
+            format!("cannot undo this deployment: {}. Use 'skep rollback -p {name}'", reason.trim_end_matches('.'))
         }
-        Some(_) | None => Ok(()),
-    }
+        (_, None) => "this deployment is the first or has --no-rollback, so its services would start anyway: use \
+                      'skep down', which keeps the volumes"
+            .to_owned(),
+    }))
 }
 
 /// The result of a rollout.

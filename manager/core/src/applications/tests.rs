@@ -70,6 +70,17 @@ fn job(name: &str, image: &str) -> ServiceSpec {
     spec
 }
 
+/// Returns a migration with this image, and a service that waits for it.
+fn after_migration(image: &str, spec: ServiceSpec) -> Vec<ServiceSpec> {
+    let condition = DependencyCondition::ServiceCompletedSuccessfully;
+    let depends_on = vec![Dependency { service: "migrate".into(), condition, ..Dependency::default() }];
+    vec![job("migrate", image), ServiceSpec { depends_on, ..spec }]
+}
+
+fn starting_first(spec: ServiceSpec) -> ServiceSpec {
+    ServiceSpec { update_config: Some(UpdateConfig { order: UpdateOrder::StartFirst, ..UpdateConfig::ABSENT }), ..spec }
+}
+
 fn with_secret(mut spec: ServiceSpec) -> ServiceSpec {
     let file = FileTarget { name: "key".into(), ..FileTarget::default() };
     let reference = SecretReference { file, secret_id: SecretId::from_u128(0), secret_name: "key".into() };
@@ -117,10 +128,17 @@ fn finish(world: &mut World) {
     panic!("the rollout does not end: {:#?}", world.tables.applications);
 }
 
+impl World {
+    /// Deploys, and waits until the rollout has ended.
+    fn deploy(&mut self, deployment: Deployment) -> Outcome {
+        let outcome = submit(self, deployment).unwrap();
+        finish(self);
+        outcome
+    }
+}
+
 fn up(world: &mut World, services: Vec<ServiceSpec>) -> Outcome {
-    let outcome = submit(world, deployment(world, services)).unwrap();
-    finish(world);
-    outcome
+    world.deploy(deployment(world, services))
 }
 
 fn roll_back(world: &mut World, to: Option<u64>) {
@@ -206,8 +224,7 @@ fn accepting(world: &World, mut deployment: Deployment) -> Deployment {
 
 /// Runs `skep up --remove-orphans`, and accepts its risks.
 fn compose_up(world: &mut World, services: Vec<ServiceSpec>) {
-    submit(world, accepting(world, compose(world, services))).unwrap();
-    finish(world);
+    world.deploy(accepting(world, compose(world, services)));
 }
 
 /// Returns a cluster with a receiver of alerts, in which these services run, if any.
@@ -270,8 +287,7 @@ fn failed_release_returns_all_services_to_the_last_good_one() {
 
     let mut kept = deployment(&world, vec![service("api", "bad"), service("worker", "3")]);
     kept.options.no_rollback = true;
-    submit(&mut world, kept).unwrap();
-    finish(&mut world);
+    world.deploy(kept);
     assert!(state(&world).starts_with("at 3;") && state(&world).ends_with("; worker:3"), "{}", state(&world));
     roll_back(&mut world, None);
     assert!(state(&world).ends_with("Succeeded; api:1 worker:1"), "{}", state(&world));
@@ -280,11 +296,7 @@ fn failed_release_returns_all_services_to_the_last_good_one() {
 #[test]
 fn failed_migration_keeps_the_old_version_and_runs_again_with_the_next_deployment() {
     let mut world = cluster();
-    let version = |migration: &str, image: &str| {
-        let condition = DependencyCondition::ServiceCompletedSuccessfully;
-        let depends_on = vec![Dependency { service: "migrate".into(), condition, optional: false, restart: false }];
-        vec![job("migrate", migration), ServiceSpec { depends_on, ..service("api", image) }]
-    };
+    let version = |migration, image| after_migration(migration, service("api", image));
     up(&mut world, version("1", "1"));
     up(&mut world, version("bad", "2"));
     assert_eq!(state(&world), "at 1; Succeeded (service migrate failed: ); api:1");
@@ -294,6 +306,15 @@ fn failed_migration_keeps_the_old_version_and_runs_again_with_the_next_deploymen
     assert!(state(&world).ends_with("api:fix"), "{}", state(&world));
     up(&mut world, version("3", "3"));
     assert!(state(&world).ends_with("Succeeded; api:3"), "{}", state(&world));
+}
+
+#[test]
+fn service_does_not_wait_for_a_dependency_that_the_user_has_left_out() {
+    let mut world = site(Vec::new());
+    let depends_on = vec![Dependency { service: "db".into(), ..Dependency::default() }];
+    let api = compose(&world, vec![ServiceSpec { depends_on, ..service("api", "1") }]);
+    world.deploy(Deployment { unselected: ["db".into()].into(), ..api });
+    assert_eq!(state(&world), "at 1; Succeeded; api:1");
 }
 
 #[test]
@@ -325,9 +346,7 @@ fn leader_keeps_the_image_of_a_release_until_its_inputs_or_its_tag_change() {
         ..ServiceRequest::default()
     };
     let mut deploy = |services| {
-        let deployment = Deployment { services, ..deployment(&world, Vec::new()) };
-        submit(&mut world, deployment).unwrap();
-        finish(&mut world);
+        world.deploy(Deployment { services, ..deployment(&world, Vec::new()) });
         state(&world).rsplit("; ").next().unwrap().to_owned()
     };
     deploy(vec![request("db", "pg:17@1", None, None), request("api", "web:1@1", Some("a"), None)]);
@@ -379,12 +398,7 @@ fn one_of_two_simultaneous_deployments_is_refused() {
 #[test]
 fn deployment_is_checked_as_a_whole_and_may_swap_ports() {
     let mut world = cluster();
-    let published = |name: &str, published_port| {
-        let mut spec = service(name, "1");
-        let port = PortConfig { target_port: 80, published_port, ..PortConfig::default() };
-        spec.endpoint_spec.get_or_insert_default().ports.push(port);
-        spec
-    };
+    let published = |name, port: u16| written(name, "1", &format!("{port}:80"));
     let clash = deployment(&world, vec![published("a", 80), published("b", 80)]);
     assert!(submit(&mut world, clash).unwrap_err().message.contains("cannot deploy service b: port '80'"));
     let foreign = deployment(&world, vec![service("web", "1")]);
@@ -411,9 +425,7 @@ fn last_ten_releases_keep_their_secrets_and_images() {
     let mut world = cluster();
     for version in 1..=12 {
         let services = vec![with_secret(service("api", &format!("api@sha256:{version}")))];
-        let deployment = Deployment { secrets: secret(&version.to_string()), ..deployment(&world, services) };
-        submit(&mut world, deployment).unwrap();
-        finish(&mut world);
+        world.deploy(Deployment { secrets: secret(&version.to_string()), ..deployment(&world, services) });
     }
     let tables = &world.tables;
     assert_eq!(
@@ -432,9 +444,7 @@ fn last_ten_releases_keep_their_secrets_and_images() {
 fn rotation_restarts_each_user_of_a_secret_once() {
     let mut world = cluster();
     let services = vec![with_secret(service("api", "1")), with_secret(job("migrate", "1")), service("db", "pg")];
-    let deployment = Deployment { secrets: secret("old"), ..deployment(&world, services) };
-    submit(&mut world, deployment).unwrap();
-    finish(&mut world);
+    world.deploy(Deployment { secrets: secret("old"), ..deployment(&world, services) });
     let (id, data) = (world.tables.secrets.by_name("key").unwrap().id, SecretBytes::new(b"new".to_vec()));
     execute(&mut world, Command::RotateSecret { id, data, origin: Origin::default() }).unwrap();
     finish(&mut world);
@@ -486,9 +496,7 @@ fn global_service_is_ready_again_after_its_node_has_returned() {
 #[test]
 fn leader_removes_the_networks_and_secrets_of_a_removed_application() {
     let mut world = cluster();
-    let deployment = Deployment { secrets: secret("1"), ..deployment(&world, vec![with_secret(service("api", "1"))]) };
-    submit(&mut world, deployment).unwrap();
-    finish(&mut world);
+    world.deploy(Deployment { secrets: secret("1"), ..deployment(&world, vec![with_secret(service("api", "1"))]) });
     execute(&mut world, Command::RemoveApplication { name: "shop".into(), volumes: [].into() }).unwrap();
     assert!(rollout::plan(&world.tables, u64::MAX, world.now).0.is_empty(), "the task has not stopped yet");
     finish(&mut world);
@@ -496,14 +504,10 @@ fn leader_removes_the_networks_and_secrets_of_a_removed_application() {
     assert!(tables.applications.is_empty() && tables.secrets.is_empty() && tables.networks.by_name("shop").is_none());
 }
 
-fn with_route(spec: ServiceSpec, route: &str) -> ServiceSpec {
-    ServiceSpec { routes: vec![route.parse().unwrap()], ..spec }
-}
-
 #[test]
 fn routes_can_be_swapped_but_not_shared_and_return_with_a_rollback() {
     let mut world = cluster();
-    let both = |a, b| vec![with_route(service("a", "1"), a), with_route(service("b", "1"), b)];
+    let both = |a, b| vec![written("a", "1", a), written("b", "1", b)];
     let shared = deployment(&world, both("shop.test:80", "shop.test:81"));
     assert!(submit(&mut world, shared).unwrap_err().message.contains("both have the route shop.test"));
     up(&mut world, both("shop.test:80", "shop.test/api:80"));
@@ -517,10 +521,7 @@ fn routes_can_be_swapped_but_not_shared_and_return_with_a_rollback() {
     finish(&mut world);
     assert_eq!(path(&world), "");
 
-    let mut published = service("c", "1");
-    let port = PortConfig { target_port: 80, published_port: 443, ..PortConfig::default() };
-    published.endpoint_spec.get_or_insert_default().ports.push(port);
-    let published = deployment(&world, vec![published]);
+    let published = deployment(&world, vec![written("c", "1", "443:80")]);
     assert!(submit(&mut world, published).unwrap_err().message.contains("publishes port 443, which routes"));
 }
 
@@ -536,7 +537,7 @@ fn dashboard_has_its_host_for_itself_and_needs_proxies() {
     assert!(set(&mut world, Some("*.test")).unwrap_err().contains("a whole domain"));
     assert_eq!(set(&mut world, Some("skep.test")), Ok(2));
     assert_eq!(set(&mut world, None), Ok(0));
-    up(&mut world, vec![with_route(service("a", "1"), "skep.test/login:80")]);
+    up(&mut world, vec![written("a", "1", "skep.test/login:80")]);
     assert!(set(&mut world, Some("skep.test")).unwrap_err().contains("its own domain"));
 }
 
@@ -544,7 +545,7 @@ fn dashboard_has_its_host_for_itself_and_needs_proxies() {
 fn only_selected_nodes_have_a_proxy_and_only_while_a_route_exists() {
     let mut world = cluster();
     let proxies = |world: &World| crate::routes::proxies(&world.tables).count();
-    up(&mut world, vec![with_route(service("a", "1"), "shop.test:80")]);
+    up(&mut world, vec![written("a", "1", "shop.test:80")]);
     assert_eq!(proxies(&world), 2);
     world.node(1, |node| drop(node.spec.labels.insert("edge".into(), "1".into())));
     let mut spec = Box::new(skep_model::certificate::RouteSettingsSpec::default());
@@ -611,16 +612,18 @@ fn watch(world: &mut World, seconds: u64) {
             task.is_runnable() && lifetime.zip(age).is_some_and(|(lifetime, age): (u64, u64)| age >= lifetime)
         };
         let due: Vec<_> = world.tables.tasks.iter().filter(is_due).cloned().collect();
-        due.iter().for_each(|task| crash(world, task));
+        for task in due {
+            let status = TaskStatus {
+                state: TaskState::Failed,
+                error: "exit 1".into(),
+                timestamp: world.now,
+                ..TaskStatus::default()
+            };
+            world.write(vec![Action::Update(Task { status, ..Task::clone(&task) }.into())]);
+        }
         world.pass(Duration::from_secs(1));
         world.write(rollout::plan(&world.tables, u64::MAX, world.now).0.actions);
     }
-}
-
-fn crash(world: &mut World, task: &Task) {
-    let status =
-        TaskStatus { state: TaskState::Failed, error: "exit 1".into(), timestamp: world.now, ..TaskStatus::default() };
-    world.write(vec![Action::Update(Task { status, ..task.clone() }.into())]);
 }
 
 /// Returns a cluster with a receiver of alerts, and a first release of `api` and `worker`.
@@ -758,10 +761,8 @@ fn each_automatic_rollback_is_one_event_for_the_receivers() {
 fn scheduled_job_never_runs_the_version_whose_migration_has_failed() {
     let mut world = cluster();
     let version = |migration: &str, image: &str| {
-        let condition = DependencyCondition::ServiceCompletedSuccessfully;
-        let depends_on = vec![Dependency { service: "migrate".into(), condition, optional: false, restart: false }];
         let schedule = Some(Schedule { cron: "*/10 * * * * *".into(), ..Schedule::default() });
-        vec![job("migrate", migration), ServiceSpec { depends_on, schedule, ..job("cron", image) }]
+        after_migration(migration, ServiceSpec { schedule, ..job("cron", image) })
     };
     up(&mut world, version("1", "1"));
     let second = deployment(&world, version("bad", "2"));
@@ -777,10 +778,7 @@ fn scheduled_job_never_runs_the_version_whose_migration_has_failed() {
 #[test]
 fn outdated_task_keeps_its_port_and_gets_the_current_time_for_draining() {
     let mut world = cluster();
-    let version = |image: &str, route: &str| {
-        let config = UpdateConfig { order: UpdateOrder::StartFirst, ..UpdateConfig::ABSENT };
-        ServiceSpec { update_config: Some(config), ..with_route(service("api", image), route) }
-    };
+    let version = |image, route| starting_first(written("api", image, route));
     let ports = |world: &World| {
         let live = world.tables.tasks.iter().filter(|task| task.is_runnable());
         let targets =

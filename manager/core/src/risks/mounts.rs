@@ -167,8 +167,8 @@ fn describe_second_writer(service: &str, volume: &str) -> String {
 pub(crate) fn check_scaling(tables: &Tables, old: &ServiceSpec, new: &ServiceSpec) -> Result<(), ControlError> {
     if let Some(volume) = undecided_volume(tables, old, new) {
         return Err(ControlError::invalid(format!(
-            "nothing was changed. An earlier version of Skep has deployed {}, so a new replica would start without the \
-             files in volume {volume}. Deploy the application once more, and try again",
+            "nothing was changed. No deployment has said whether the replicas of {} share volume {volume}, so a new one \
+             would start without its files. Deploy the application once more, and try again",
             new.name
         )));
     }

@@ -53,7 +53,7 @@ fn lost_in_service(
 ) -> Vec<String> {
     let is_lost = |name: &&str| match old {
         Some(old) => old.from_env_files.contains(*name) && value(next, name).is_none(),
-        // An earlier version has deployed the service, and has not recorded what it was given. If a file and a variable are
+        // The running release has not recorded what it was given. If a file and a variable are
         // missing, any changed value may contain a default.
         None => {
             let may_be_missing =

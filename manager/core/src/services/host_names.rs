@@ -8,8 +8,8 @@ use sha2::{Digest as _, Sha256};
 use skep_model::application::HostNames;
 use skep_model::container::Mount;
 use skep_model::task::Slot;
-use skep_model::{Application, ApplicationId, Service, ServiceMode, Task, Timestamp};
-use skep_tables::{Tables, Transaction};
+use skep_model::{Application, ApplicationId, Service, ServiceMode, Task};
+use skep_tables::Tables;
 
 use crate::managed_volumes::stored;
 use crate::outcome::ControlError;
@@ -100,18 +100,6 @@ pub(crate) fn follow_data(
         return Ok(());
     }
     draft.put(Application { host_names, ..Application::clone(application) })
-}
-
-/// Records the names in the applications that an earlier version of Skep has deployed.
-pub(crate) fn record_after_upgrade(tables: &Tables, now: Timestamp) -> Transaction {
-    let mut transaction = Transaction::new(now);
-    let mut applications = tables.applications.iter();
-    if let Some(application) = applications.find(|found| found.host_names == HostNames::Unrecorded && found.current > 0)
-    {
-        transaction
-            .update(Application { host_names: present_names(tables, application), ..Application::clone(application) });
-    }
-    transaction
 }
 
 /// Returns the name of the last task that has run in each slot.

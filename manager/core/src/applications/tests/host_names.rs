@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use skep_model::Application;
-use skep_model::application::HostNames;
 use skep_model::task::ContainerStatus;
 
 use super::*;
@@ -11,8 +9,7 @@ use super::*;
 /// Deploys two replicas, and returns their host names.
 fn names_after(world: &mut World, image: &str, follows_compose: bool) -> BTreeSet<Option<String>> {
     let queue = ServiceSpec { mode: ServiceMode::Replicated { replicas: 2 }, ..service("queue", image) };
-    submit(world, Deployment { follows_compose, ..deployment(world, vec![queue]) }).unwrap();
-    finish(world);
+    world.deploy(Deployment { follows_compose, ..deployment(world, vec![queue]) });
     world.tables.tasks.iter().filter(|task| task.is_runnable()).map(|task| task.host_name.clone()).collect()
 }
 
@@ -25,7 +22,7 @@ fn replicas_keep_their_names_under_compose_only() {
 }
 
 #[test]
-fn upgrade_keeps_the_ids_of_the_running_containers_as_names() {
+fn first_up_after_a_stack_keeps_the_ids_of_the_running_containers_as_names() {
     let mut world = cluster();
     world.on_start = |task| {
         let container_id = format!("{:x<64}", u128::from_be_bytes(task.id.to_bytes()));
@@ -34,9 +31,5 @@ fn upgrade_keeps_the_ids_of_the_running_containers_as_names() {
     names_after(&mut world, "1", false);
     let containers = world.tables.tasks.iter().filter_map(|task| task.status.container_status.as_ref());
     let short_ids = containers.map(|container| Some(container.container_id[..12].to_owned())).collect();
-
-    let application = Application::clone(world.tables.applications.by_name("shop").unwrap());
-    world.write(vec![Action::Update(Application { host_names: HostNames::Unrecorded, ..application }.into())]);
-    world.planner = crate::services::orchestrator::Planner::default();
-    assert_eq!(names_after(&mut world, "2", false), short_ids);
+    assert_eq!(names_after(&mut world, "2", true), short_ids);
 }

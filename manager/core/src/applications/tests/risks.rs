@@ -46,6 +46,8 @@ fn change_of_routes_ports_and_mounts_asks_only_if_it_has_a_risk() {
         ("a.test:80, a.test/metrics:81", "a.test:80", "", "reopened:a.test/metrics"),
         ("a.test:80, b.test:81", "a.test:80, b.test>a.test", "", "reopened:b.test"),
         ("a.test:80", "8000:80", "last-route:shop", "reopened:a.test"),
+        ("a.test:80 10.0.0.1", "a.test:80 10.0.0.1, 8000:80", "weaker-protection:8000", ""),
+        ("a.test:80 10.0.0.1", "a.test:80 10.0.0.1, 8000:80 @127.0.0.1, 8001:81", "", ""),
         ("5432:5432 10.0.0.1", "5432:5432", "weaker-protection:5432", ""),
         ("5432:5432 @127.0.0.1", "5433:5432", "weaker-protection:5433", ""),
         ("5432:5432", "5432:5432 @127.0.0.1", "", "weaker-protection:5432"),
@@ -53,12 +55,6 @@ fn change_of_routes_ports_and_mounts_asks_only_if_it_has_a_risk() {
         ("", "data:/data", "", "lost-mount:data"),
         ("data:/data", "", "lost-mount:data", ""),
         ("data:/data", "data:/data, files:/data/files", "lost-mount:data", "lost-mount:files"),
-        (
-            "a.test:80, a.test/admin:80 10.0.0.1",
-            "a.test:80, b.test:80, a.test/admin:80 10.0.0.1",
-            "weaker-protection:b.test/admin",
-            "",
-        ),
     ] {
         let mut world = site(vec![written("api", "1", first)]);
         let next = compose(&world, vec![written("api", "2", second)]);
@@ -70,6 +66,27 @@ fn change_of_routes_ports_and_mounts_asks_only_if_it_has_a_risk() {
         assert_eq!(stored.iter().filter(|risk| risk.state == RiskState::Accepted).count(), forward.len().min(1));
         assert_eq!(risks_of_rollback(&world, false), back);
     }
+}
+
+#[test]
+fn new_host_or_stripped_prefix_asks_if_it_leads_to_a_protected_path() {
+    let world = site(vec![written("api", "1", "a.test:80, a.test/admin:80 10.0.0.1")]);
+    let mut next = written("api", "1", "a.test/v1:80, a.test:80, b.test:80, a.test/admin:80 10.0.0.1");
+    next.routes[0].strip_prefix = true;
+    let risks = risks_of(&world, &compose(&world, vec![next]));
+    assert_eq!(risks, "weaker-protection:a.test/v1/admin weaker-protection:b.test/admin");
+}
+
+#[test]
+fn older_checkout_asks_before_it_opens_what_a_later_one_has_closed() {
+    let older = || vec![written("api", "1", "a.test:80, b.test:81, 5432:5432")];
+    let mut world = site(older());
+    compose_up(&mut world, vec![written("api", "2", "a.test:80")]);
+    assert_eq!(risks_of(&world, &compose(&world, older())), "reopened:b.test reopened:5432");
+
+    compose_up(&mut world, older());
+    roll_back(&mut world, None);
+    assert_eq!(risks_of(&world, &compose(&world, older())), "", "the way forward after a rollback is ordinary");
 }
 
 #[test]
@@ -92,9 +109,7 @@ fn earlier_code_asks_if_it_lacks_a_mount_or_gets_more_clients() {
 #[test]
 fn rollback_asks_before_it_undoes_the_rotation_of_a_secret() {
     let mut world = site(Vec::new());
-    let first = Deployment { secrets: secret("leaked"), ..compose(&world, vec![with_secret(service("api", "1"))]) };
-    submit(&mut world, first).unwrap();
-    finish(&mut world);
+    world.deploy(Deployment { secrets: secret("leaked"), ..compose(&world, vec![with_secret(service("api", "1"))]) });
     let id = world.tables.secrets.by_name("key").unwrap().id;
     let data = SecretBytes::new("new".into());
     execute(&mut world, Command::RotateSecret { id, data, origin: Origin::default() }).unwrap();
@@ -157,9 +172,7 @@ fn new_password_asks_nothing_but_an_earlier_one_or_another_check_does() {
     };
     let mut world = site(Vec::new());
     for users in ["ada:a", "ada:a\neve:e", "ada:a"] {
-        let deployment = with_users(&world, users, "/admins");
-        submit(&mut world, deployment).unwrap();
-        finish(&mut world);
+        world.deploy(with_users(&world, users, "/admins"));
     }
     assert_eq!(risks_of(&world, &with_users(&world, "ada:b", "/admins")), "");
     assert_eq!(risks_of(&world, &with_users(&world, "ada:a\neve:e", "/admins")), "weaker-protection:a.test");
@@ -180,6 +193,9 @@ fn only_an_admin_weakens_what_an_admin_has_protected() {
     deploy(&mut world, "a.test:80").unwrap();
     assert!(deploy(&mut world, "a.test:80, b.test:81").is_err(), "closing the route first is no way around that");
 
+    compose_up(&mut world, vec![written("api", "bad", "a.test:80, b.test:81")]);
+    assert!(deploy(&mut world, "a.test:80, b.test:81").is_err(), "the admin's release was undone");
+
     compose_up(&mut world, vec![written("api", "1", "a.test:80, b.test:81")]);
     deploy(&mut world, "b.test:81").unwrap();
 }
@@ -192,7 +208,8 @@ fn code_of_a_removed_user_only_returns_with_consent() {
     let mut spec = world.tables.services.by_name("api").unwrap().spec.clone();
     Arc::make_mut(&mut spec.task_template).container.args = vec!["steal".into()];
     update_as(&mut world, ci, "api", ServiceChange::Spec(Box::new(spec))).unwrap();
-    let unfinished = Box::new(Deployment { options: origin("ci"), ..compose(&world, vec![written("api", "1", "")]) });
+    let mut unfinished = Box::new(compose(&world, vec![written("api", "1", "")]));
+    unfinished.options.origin.user = "ci".into();
     execute_as(&mut world, ci, Command::Deploy { deployment: unfinished }).unwrap();
 
     execute(&mut world, Command::Access { command: AccessCommand::RemoveUser { id } }).unwrap();
@@ -200,10 +217,6 @@ fn code_of_a_removed_user_only_returns_with_consent() {
     compose_up(&mut world, vec![written("api", "dies-after-8", "")]);
     watch(&mut world, 60);
     check(&world, &["keeps crashing: exit 1the way back has a risk", "a removed user has chosen"]);
-}
-
-fn origin(user: &str) -> RolloutOptions {
-    RolloutOptions { origin: Origin { user: user.into(), ..Origin::default() }, ..RolloutOptions::default() }
 }
 
 #[test]
@@ -222,9 +235,7 @@ fn other_repository_asks_once() {
         (&["root"], true),
     ] {
         assert_eq!(risks_of(&world, &from(&world, marks)), if asks { "other-repository:shop" } else { "" });
-        let accepted = accepting(&world, from(&world, marks));
-        submit(&mut world, accepted).unwrap();
-        finish(&mut world);
+        world.deploy(accepting(&world, from(&world, marks)));
         assert_eq!(risks_of(&world, &from(&world, marks)), "");
     }
 }

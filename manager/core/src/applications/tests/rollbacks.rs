@@ -76,9 +76,7 @@ fn earlier_code_does_not_return_without_its_mounts_secrets_and_services() {
     ] {
         let mut world = site(Vec::new());
         for services in [all(with_secret(api("1", "data:/data"))), second] {
-            let deployment = accepting(&world, Deployment { secrets: secret("a"), ..compose(&world, services) });
-            submit(&mut world, deployment).unwrap();
-            finish(&mut world);
+            world.deploy(accepting(&world, Deployment { secrets: secret("a"), ..compose(&world, services) }));
         }
         watch(&mut world, 60);
         check(&world, &["at 2;", expected]);
@@ -146,8 +144,7 @@ fn outage_and_unusable_check_end_a_release_at_once_and_a_slow_start_does_not() {
         let mut deployment = compose(&world, vec![written("db", image, "data:/data")]);
         deployment.options.timeout = timeout.map(Nanos::from_secs);
         let start = world.now;
-        submit(&mut world, deployment).unwrap();
-        finish(&mut world);
+        world.deploy(deployment);
         assert!(seconds.contains(&world.now.since(start).as_secs()), "{image}: {}", state(&world));
     }
 }

@@ -90,9 +90,7 @@ fn dependent_service_restarts_on_request_and_stops_first() {
     };
     let mut world = site(version("1"));
     compose_up(&mut world, version("2"));
-    let forced = Deployment { force_recreate: ["db".into()].into(), ..compose(&world, version("2")) };
-    submit(&mut world, forced).unwrap();
-    finish(&mut world);
+    world.deploy(Deployment { force_recreate: ["db".into()].into(), ..compose(&world, version("2")) });
     assert_eq!(world.tables.tasks.iter().filter(|task| task.service_name == "api").count(), 3);
 
     execute(&mut world, Command::RemoveApplication { name: "shop".into(), volumes: [].into() }).unwrap();
@@ -101,4 +99,16 @@ fn dependent_service_restarts_on_request_and_stops_first() {
     check(&world, &["; db:2"]);
     world.pass(Duration::from_secs(1));
     assert!(world.tables.tasks.is_empty());
+}
+
+#[test]
+fn way_back_removes_a_service_that_a_replaced_release_has_added() {
+    let mut world = site(vec![service("api", "1")]);
+    for services in [vec![service("api", "2"), service("cache", "2")], vec![service("api", "bad")]] {
+        let next = Deployment { force: true, ..compose(&world, services) };
+        submit(&mut world, next).unwrap();
+        world.pass(Duration::ZERO);
+    }
+    finish(&mut world);
+    assert!(state(&world).starts_with("at 1;") && state(&world).ends_with("; api:1"), "{}", state(&world));
 }

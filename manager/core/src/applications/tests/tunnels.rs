@@ -33,7 +33,7 @@ fn node_stays_in_service_if_it_could_not_notice_its_recovery() {
 
 #[test]
 fn node_with_a_proxy_is_taken_out_of_service_unless_its_task_cannot_move() {
-    let mut web = with_route(service("site", "1"), "a.test:80");
+    let mut web = written("site", "1", "a.test:80");
     assert!(restrictions_with(vec![web.clone()]).is_out_of_service);
 
     Arc::make_mut(&mut web.task_template).placement.constraints.push("node.hostname==n1".into());
@@ -43,7 +43,7 @@ fn node_with_a_proxy_is_taken_out_of_service_unless_its_task_cannot_move() {
 
 #[test]
 fn node_without_a_task_of_the_site_loses_its_visitors() {
-    let mut specs = vec![with_route(service("site", "1"), "a.test:80"), service("stats", "1")];
+    let mut specs = vec![written("site", "1", "a.test:80"), service("stats", "1")];
     for (spec, constraint) in specs.iter_mut().zip(["node.hostname!=n1", "node.hostname==n1"]) {
         Arc::make_mut(&mut spec.task_template).placement.constraints.push(constraint.into());
     }

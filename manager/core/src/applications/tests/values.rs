@@ -35,9 +35,7 @@ fn release_waits_for_a_confirmation_if_it_loses_or_newly_shares_a_value() {
         (("shared", "real"), ("shared", "other"), false),
     ] {
         let mut world = cluster();
-        let confirmed = accepting(&world, with_key(&world, first));
-        submit(&mut world, confirmed).unwrap();
-        finish(&mut world);
+        world.deploy(accepting(&world, with_key(&world, first)));
         let risks = dry_run(&world.tables, Principal::Root, &with_key(&world, second), world.now).unwrap().notes.risks;
         assert_eq!(risks.iter().any(|risk| risk.subject == "KEY"), asks, "{first:?}, then {second:?}: {risks:?}");
         assert!(!format!("{risks:?}").contains("real"), "{risks:?}");
@@ -52,9 +50,7 @@ fn release_asks_before_it_gets_the_values_of_another_environment() {
         deployment
     };
     let mut world = cluster();
-    let first = of(&world, "default");
-    submit(&mut world, first).unwrap();
-    finish(&mut world);
+    world.deploy(of(&world, "default"));
     let risks = dry_run(&world.tables, Principal::Root, &of(&world, "staging"), world.now).unwrap().notes.risks;
     assert_eq!(risks[0].id().to_string(), "other-environment:staging");
 }

@@ -5,6 +5,7 @@ use skep_model::task::StartSign;
 
 use super::super::failing_requests::{RequestSample, Requests, SAMPLE_PERIOD};
 use super::*;
+use crate::services::listening::{Novelty, closed_port};
 
 /// Returns a cluster in which a task listens on the numbers in the name of its image.
 fn listening_cluster() -> World {
@@ -19,8 +20,7 @@ fn listening_cluster() -> World {
 }
 
 fn routed(image: &str, port: u16) -> Vec<ServiceSpec> {
-    let config = UpdateConfig { order: UpdateOrder::StartFirst, ..UpdateConfig::ABSENT };
-    vec![ServiceSpec { update_config: Some(config), ..with_route(service("api", image), &format!("shop.test:{port}")) }]
+    vec![starting_first(written("api", image, &format!("shop.test:{port}")))]
 }
 
 /// Deploys, and returns the number of seconds until the rollout and any rollback have ended.
@@ -101,17 +101,12 @@ impl Site {
     /// Lets periods with these requests pass.
     fn visit(&mut self, periods: u32, served: Requests, failed: Requests) {
         for _ in 0..periods {
-            self.samples.push((
-                self.world.now,
-                RequestSample {
-                    age_secs: 0,
-                    served,
-                    failed,
-                    has_plain_failure: self.has_plain_failure,
-                    start_page_served: if self.start_page_works { served.count } else { 0 },
-                    start_page_failed: if self.start_page_fails { failed.count } else { 0 },
-                },
-            ));
+            let start_page_served = if self.start_page_works { served.count } else { 0 };
+            let start_page_failed = if self.start_page_fails { failed.count } else { 0 };
+            let has_plain_failure = self.has_plain_failure;
+            let sample =
+                RequestSample { age_secs: 0, served, failed, has_plain_failure, start_page_served, start_page_failed };
+            self.samples.push((self.world.now, sample));
             watch(&mut self.world, SAMPLE_PERIOD.as_secs());
             let aged = self
                 .samples
@@ -179,25 +174,12 @@ fn release_is_not_blamed_for_the_condition_of_a_node() {
 }
 
 #[test]
-fn failed_hotfix_skips_the_release_that_it_should_repair() {
-    for hotfix in ["bad", "fails-its-requests"] {
-        let mut released = Site::released_after(0);
-        released.visit(2, many(0), many(20));
-        up(&mut released.world, routed(hotfix, 80));
-        released.visit(10, many(0), many(20));
-        check(&released.world, &["at 5;", "; api:2 worker"]);
-    }
-
-    let mut world = deployed();
-    up(&mut world, vec![service("api", "dies-after-20")]);
-    world.pass(Duration::from_secs(10));
-    for _ in 0..2 {
-        let task = world.tables.tasks.iter().find(|task| task.is_runnable() && task.service_name == "api").cloned();
-        crash(&mut world, &task.unwrap());
-        world.pass(Duration::from_secs(10));
-    }
-    up(&mut world, vec![service("api", "bad")]);
-    check(&world, &["at 4;", "was crashing", "; api:1 worker"]);
+fn probation_goes_on_after_a_failed_hotfix() {
+    let mut released = Site::released_after(0);
+    released.visit(2, many(0), many(20));
+    up(&mut released.world, routed("bad", 80));
+    released.visit(10, many(0), many(20));
+    check(&released.world, &["at 5;", "; api:2 worker"]);
 }
 
 #[test]
@@ -213,16 +195,10 @@ fn failed_hotfix_stays_if_an_older_release_has_stopped_working() {
 }
 
 #[test]
-fn scanner_on_a_quiet_site_neither_causes_nor_prevents_a_rollback() {
+fn scanner_on_a_quiet_site_causes_no_rollback() {
     let mut released = Site { has_plain_failure: false, ..Site::released_after(0) };
     released.visit(10, many(0), Requests { count: 20, only_client: Some([10, 0, 0, 1].into()) });
-    let world = &mut released.world;
-    let mut api = skep_model::Service::clone(world.tables.services.by_name("api").unwrap());
-    let errors = skep_model::route::RouteErrors { since: world.now, percent: 100, usual_percent: 0 };
-    api.failing_routes.insert("shop.test".into(), errors);
-    world.write(vec![Action::Update(api.into())]);
-    up(world, routed("bad", 80));
-    check(world, &["at 3;", "; api:3 worker"]);
+    check(&released.world, &["at 3;"]);
 }
 
 #[test]
@@ -238,15 +214,7 @@ fn service_that_was_crashing_before_does_not_excuse_a_release() {
 
 #[test]
 fn published_port_is_only_required_if_one_was_open() {
-    let publishing = |image, target_port| {
-        let mut spec = service("queue", image);
-        spec.endpoint_spec.get_or_insert_default().ports.push(PortConfig {
-            target_port,
-            published_port: 9000,
-            ..Default::default()
-        });
-        vec![spec]
-    };
+    let publishing = |image, port: u16| vec![written("queue", image, &format!("9000:{port}"))];
     let mut world = listening_cluster();
     up(&mut world, publishing("debugger", 5678));
     assert!(timed_up(&mut world, publishing("debugger-again", 5678)) < 20);
@@ -256,17 +224,7 @@ fn published_port_is_only_required_if_one_was_open() {
 }
 
 #[test]
-fn burst_of_errors_does_not_discard_a_release() {
-    let mut released = Site::released_after(0);
-    released.visit(1, many(0), many(6));
-    up(&mut released.world, routed("bad", 80));
-    check(&released.world, &["at 3;"]);
-}
-
-#[test]
 fn wrong_port_is_found_before_the_task_has_its_new_route() {
-    use crate::services::listening::{Novelty, closed_port};
-
     let mut world = listening_cluster();
     up(&mut world, routed("80", 80));
     let task = world.tables.tasks.iter().find(|task| task.spec.container.image == "80").unwrap();
@@ -281,28 +239,4 @@ fn visitors_behind_one_address_count_if_the_start_page_works_for_nobody() {
         released.visit(8, many(2), Requests { count: 20, only_client: Some([10, 0, 0, 1].into()) });
         check(&released.world, &[current]);
     }
-}
-
-#[test]
-fn failed_hotfix_does_not_return_to_an_older_release_whose_start_page_fails() {
-    for (start_page_fails, good_periods, expected) in
-        [(true, 0, "was already failing in release 3"), (true, 1, "at 3;"), (false, 0, "at 3;")]
-    {
-        let mut released = Site { start_page_fails, ..Site::released_after(0) };
-        watch(&mut released.world, 310);
-        released.visit(6, many(0), many(20));
-        released.visit(good_periods, many(20), many(0));
-        up(&mut released.world, routed("bad", 80));
-        check(&released.world, &[expected]);
-    }
-}
-
-#[test]
-fn errors_of_a_failed_release_do_not_prevent_the_next_rollback() {
-    let mut released = Site { start_page_fails: true, ..Site::released_after(0) };
-    released.visit(4, many(0), many(20));
-    released.visit(4, many(0), many(0));
-    check(&released.world, &["at 4;"]);
-    up(&mut released.world, routed("bad", 80));
-    check(&released.world, &["at 4;", "; api:2 worker"]);
 }

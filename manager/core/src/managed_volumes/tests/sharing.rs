@@ -154,7 +154,7 @@ fn rename_keeps_the_volumes_of_all_replicas() {
 }
 
 #[test]
-fn scaling_does_not_split_a_volume_from_before_an_upgrade() {
+fn scaling_does_not_split_a_volume_whose_sharing_is_undecided() {
     let mut lab = deployed(compose(&[writer("api", 1), writer("jobs", 1)]));
     let old = ManagedVolume { sharing: VolumeSharing::Undecided, ..lab.volume("data").clone() };
     lab.world.write(vec![Action::Update(old.into())]);

@@ -128,6 +128,22 @@ fn node_keeps_its_tasks_if_their_replacements_fail() {
 }
 
 #[test]
+fn failures_from_before_the_clock_was_set_back_do_not_fail_a_drain() {
+    let mut world = cluster(web(3, UpdateOrder::StartFirst));
+    let start = world.now;
+    world.pass(Duration::from_secs(1800));
+    fail_on_second_node(&mut world);
+    execute(&mut world, drain(DrainOptions::DEFAULT)).unwrap();
+    finish(&mut world, true);
+
+    world.outcome = |_| TaskState::Running;
+    world.now = start;
+    execute(&mut world, drain(DrainOptions::DEFAULT)).unwrap();
+    finish(&mut world, true);
+    assert!(node(&world).is_drained(), "{}", failure(&world));
+}
+
+#[test]
 fn forced_drain_stops_the_tasks_but_does_not_succeed_if_their_replacements_fail() {
     let mut world = cluster(web(1, UpdateOrder::StartFirst));
     fail_on_second_node(&mut world);

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::managed_volumes::{self, Catalog};
 use crate::plan::alert_events;
-use crate::services::{allocator, host_names};
+use crate::services::allocator;
 
 /// The orchestrator's memory. It is only a cache: it holds nothing that does not follow from the store.
 #[derive(Debug, Default)]
@@ -47,12 +47,8 @@ impl Planner {
         self.catch_up(tables, now);
         if self.scope.events.contains(&Event::Volumes) {
             let mut wakeup = NextWakeup::default();
-            // A new leader begins here. The names must be stored before it replaces a task.
-            let mut transaction = host_names::record_after_upgrade(tables, now);
             // A step of an operation on volumes changes where tasks may run, so it is written first.
-            if transaction.is_empty() {
-                transaction = managed_volumes::plan(tables, now, &mut wakeup, verdict::of_operation);
-            }
+            let transaction = managed_volumes::plan(tables, now, &mut wakeup, verdict::of_operation);
             if !transaction.is_empty() {
                 return Plan { transaction, next_run: Some(now) };
             }

@@ -203,8 +203,9 @@ fn measure_progress(
         let (old, new): (Vec<&&Task>, Vec<&&Task>) = live.partition(|task| plan.is_dirty(task));
         let is_from_update = |task: &&Task| !plan.is_dirty(task) && task.meta.created_at >= started_at;
         let is_complete = |task: &Task| may_complete && task.status.state == TaskState::Complete;
-        let has_failed =
-            tasks.iter().any(|task| is_from_update(task) && !is_complete(task) && has_failed(task, failure_window));
+        // A task from the future is older than the update: the clock was set back since.
+        let mut own = tasks.iter().filter(|task| is_from_update(task) && task.meta.created_at <= cluster.now);
+        let has_failed = own.any(|task| !is_complete(task) && has_failed(task, failure_window));
         let has_completed = tasks.iter().any(|task| is_from_update(task) && is_complete(task));
         if has_failed {
             failed.insert(slot);
