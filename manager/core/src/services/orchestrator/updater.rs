@@ -204,8 +204,9 @@ fn measure_progress(
         let is_from_update = |task: &&Task| !plan.is_dirty(task) && task.meta.created_at >= started_at;
         let is_complete = |task: &Task| may_complete && task.status.state == TaskState::Complete;
         // A task from the future is older than the update: the clock was set back since.
-        let mut own = tasks.iter().filter(|task| is_from_update(task) && task.meta.created_at <= cluster.now);
-        let has_failed = own.any(|task| !is_complete(task) && has_failed(task, failure_window));
+        let (own, future): (Vec<&&Task>, Vec<_>) = tasks.iter().partition(|task| task.meta.created_at <= cluster.now);
+        future.iter().for_each(|task| wakeup.request(task.meta.created_at));
+        let has_failed = own.iter().any(|it| is_from_update(it) && !is_complete(it) && has_failed(it, failure_window));
         let has_completed = tasks.iter().any(|task| is_from_update(task) && is_complete(task));
         if has_failed {
             failed.insert(slot);
