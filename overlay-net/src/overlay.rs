@@ -224,6 +224,11 @@ impl Overlay {
         self.inputs().silent_nodes.isolated_from.clone()
     }
 
+    /// Returns the nodes that answer through their tunnels, although the leader has marked them as down.
+    pub fn answering_down_nodes(&self) -> BTreeSet<NodeId> {
+        self.inputs().silent_nodes.only_down_for_leader.clone()
+    }
+
     /// Returns a watch of this node's peers. It is empty until a manager has sent them.
     #[must_use]
     pub fn peers(&self) -> watch::Receiver<Vec<Peer>> {

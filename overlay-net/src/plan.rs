@@ -126,14 +126,15 @@ impl DataPlaneInputs<'_> {
 
     /// Like [`backends`](Self::backends), but for DNS, which also lists the tasks that are far away.
     fn listed_tasks(&self) -> Backends {
-        self.best_tasks(|task| self.avoided.contains(&task.node))
+        self.best_tasks(|task| task.standing(self.avoided))
     }
 
     fn best_tasks<R: Ord + Copy>(&self, rank: impl Fn(&OverlayTask) -> R) -> Backends {
         let cut_off = cut_off(self.tasks(), self.avoided);
-        let addresses = self.tasks().filter(|task| task.serving && !cut_off.contains(&task.id)).flat_map(|task| {
+        let addresses = self.tasks().filter(|task| !cut_off.contains(&task.id)).flat_map(|task| {
             let rank = rank(task);
-            task.addresses.iter().map(move |&(network, address)| ((task.service, network), rank, address))
+            let served = task.addresses.iter().filter(|(network, _)| task.can_serve(*network, self.avoided));
+            served.map(move |&(network, address)| ((task.service, network), rank, address))
         });
         best_ranked(addresses).into_iter().map(|(key, all)| (key, all.into_iter().collect())).collect()
     }

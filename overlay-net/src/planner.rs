@@ -265,6 +265,7 @@ mod tests {
             own_targets: Targets::new(),
             readiness: None,
             is_replaced: false,
+last_resort: None,
         })
     }
 
@@ -292,6 +293,33 @@ mod tests {
             avoided: &AVOIDED,
             mtus: &MTUS,
             parts: None,
+        }
+    }
+
+    #[test]
+    fn task_of_last_resort_only_serves_without_a_better_one() {
+        use skep_model::overlay::LastResort::{NodeIsDown, Starting};
+
+        let starting = || Some(Starting(vec![NetworkId::from_u128(1)]));
+        // Whether the first task serves, the state of the second, whether its node is silent, and the backends in each network.
+        for (has_first, second, is_silent, expected) in [
+            (true, Some(NodeIsDown), false, [Some(0); 3]),
+            (false, Some(NodeIsDown), false, [Some(1); 3]),
+            (false, Some(NodeIsDown), true, [None; 3]),
+            (true, starting(), false, [Some(0); 3]),
+            (false, starting(), false, [None, Some(1), None]),
+        ] {
+            let mut objects = objects(&[has_first, false], &[]);
+            if let Some(NetworkObject::Task(task)) = objects.get_mut(&NetworkObjectKey::Task(TaskId::from_u128(1))) {
+                task.last_resort = second;
+            }
+            let (locals, indexes) = (BTreeMap::new(), BTreeMap::new());
+            let avoided = BTreeSet::from_iter(is_silent.then_some(NodeId::from_u128(1)));
+            let backends = DataPlaneInputs { avoided: &avoided, ..input(&objects, &locals, &indexes, &[]) }.backends();
+            for (network, task) in (0..).zip(expected) {
+                let wanted = task.map(|number| BTreeSet::from([address(network, 0, number)]));
+                assert_eq!(backends.get(&(ServiceId::from_u128(0), NetworkId::from_u128(network))), wanted.as_ref());
+            }
         }
     }
 
@@ -385,6 +413,7 @@ mod tests {
                     own_targets: Targets::new(),
                     readiness: None,
                     is_replaced: false,
+last_resort: None,
                 })
             });
         let attachment = (id(), node(), any_address(), vec(any_name(), 0..2));
@@ -433,6 +462,7 @@ mod tests {
             control_port: None,
             encryption: skep_model::cluster::OverlayEncryption::WireGuard,
             node_key: None,
+is_down: false,
         })
     }
 

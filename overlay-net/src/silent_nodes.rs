@@ -23,6 +23,8 @@ pub(crate) struct UnresponsiveNodes {
     pub(crate) reported: BTreeSet<NodeId>,
     /// All peers, if none of them answers. Otherwise empty.
     pub(crate) isolated_from: BTreeSet<NodeId>,
+    /// The nodes that answer, although the leader has marked them as down.
+    pub(crate) only_down_for_leader: BTreeSet<NodeId>,
 }
 
 impl UnresponsiveNodes {
@@ -43,7 +45,10 @@ impl UnresponsiveNodes {
             silent.filter_map(|report| Some((report.node, *serving.get(&report.node)?)))
         };
         let is_isolated = reports.iter().all(|report| report.silence_secs >= REPORT_SECS);
+        let answering = reports.iter().filter(|report| report.silence_secs < SILENCE_SECS_MAX).map(|report| report.node);
+        let is_down = |&node: &NodeId| matches!(objects.get(&NetworkObjectKey::Peer(node)), Some(NetworkObject::Peer(peer)) if peer.is_down);
         Self {
+            only_down_for_leader: answering.filter(is_down).collect(),
             isolated_from: reports.iter().filter(|_| is_isolated).map(|report| report.node).collect(),
             avoided: silent_for(SILENCE_SECS_MAX).map(|(node, _)| node).collect(),
             reported: silent_for(REPORT_SECS).filter(|(_, serving)| *serving).map(|(node, _)| node).collect(),
@@ -78,6 +83,7 @@ mod tests {
                 own_targets: skep_model::target::Targets::new(),
                 readiness: None,
                 is_replaced: false,
+last_resort: None,
             })
         };
         let objects = [task(1, true), task(2, false), task(3, true)].map(|object| (object.key(), object)).into();

@@ -34,6 +34,7 @@ use crate::leases::Leases;
 use crate::networks::NetworkUpdateAssembler;
 use crate::proxy::ProxyStatus;
 use crate::reporter::TaskStatusReporter;
+use crate::restarts::{LeaderContact, Restarts};
 use crate::runner::{RunnerHandle, TaskRunner};
 use crate::shutdown::ShutdownNotice;
 use crate::stopping::StoppingContainers;
@@ -130,6 +131,7 @@ pub struct Agent {
     tasks: TaskTracker,
     stopping: StoppingContainers,
     leases: Leases,
+    leader: LeaderContact,
     floating_ip_problem: watch::Sender<Option<String>>,
     /// The heartbeat period of the current or the last session.
     period: Duration,
@@ -158,6 +160,7 @@ impl Agent {
             tasks: TaskTracker::new(),
             stopping: StoppingContainers::default(),
             leases: Leases::default(),
+            leader: LeaderContact::default(),
             floating_ip_problem: watch::Sender::default(),
             period: Duration::ZERO,
             has_skipped: false,
@@ -231,6 +234,7 @@ impl Agent {
     async fn session(&mut self, addr: &str) -> SessionEndReason {
         let mut welcomed = false;
         let ended = self.run_session(addr, &mut welcomed).await;
+        self.leader.set(false);
         match ended {
             Ok(end) => end,
             Err(status) => {
@@ -291,6 +295,7 @@ impl Agent {
                     } else if let Some(end) = self.handle(message, &mut inbox, &mut heartbeat, welcomed).await? {
                         return Ok(end);
                     }
+                    self.leader.set(*welcomed);
                 }
                 request = self.leases.next_request(&mut last_lease_request), if room => {
                     send(&to_manager, worker_message::Kind::LeaseRequest(request))?;
@@ -299,7 +304,7 @@ impl Agent {
                     send(&to_manager, kind)?;
                     next_update = Box::pin(updates.next(timers.digest_interval));
                 }
-                () = tokio::time::sleep_until(last_message + timers.ping_after), if *welcomed && ping_sent_at.is_none() => {
+                () = await_ping(&self.leader, last_message + timers.ping_after), if *welcomed && ping_sent_at.is_none() => {
                     ping_sent_at = Some(tokio::time::Instant::now());
                     send(&to_manager, worker_message::Kind::Ping(Ping {}))?;
                 }
@@ -453,6 +458,8 @@ impl Agent {
                 reporter: self.reporter.clone(),
                 stopping: self.stopping.clone(),
                 leases: self.leases.clone(),
+                leader: self.leader.clone(),
+                restarts: Restarts::default(),
                 exits: self.config.exits.clone(),
                 shutdown: self.config.shutdown.clone(),
                 desired: handle.desired.subscribe(),
@@ -469,6 +476,11 @@ impl Agent {
         let containers = self.config.engine.containers().list().into_iter();
         containers.filter_map(|found| Some((found.config.labels.get(TASK_ID_LABEL)?.parse().ok()?, found.id))).collect()
     }
+}
+
+/// Waits until the time `due`, or until a task's runner asks for a ping.
+async fn await_ping(leader: &LeaderContact, due: tokio::time::Instant) {
+    let _ = tokio::time::timeout_at(due, leader.ping_requested()).await;
 }
 
 /// Returns the tasks whose containers are in certain states.
@@ -587,6 +599,7 @@ impl NodeUpdates {
         self.description.needs_reboot = host_state::needs_reboot();
         self.description.addresses = (self.host_addresses)();
         self.description.failing_loops = self.loops.stuck();
+        self.description.answering_down_nodes = self.overlay.answering_down_nodes();
         self.description.is_shutting_down = *self.is_shutting_down.borrow_and_update();
         self.update_disk();
         self.update_subnets();
@@ -638,6 +651,7 @@ impl NodeUpdates {
             || self.update_exited_tasks()
             || before != self.description.port_conflicts
             || standalone_users(&self.engine) != self.standalone_users
+            || self.overlay.answering_down_nodes() != self.description.answering_down_nodes
             || host_state::needs_reboot() != self.description.needs_reboot
             || (self.host_addresses)() != self.description.addresses
             || self

@@ -6,6 +6,7 @@ mod blame;
 mod deleted_files;
 mod eviction;
 mod forecast;
+mod layers;
 mod report;
 mod space;
 mod writes;
@@ -48,7 +49,7 @@ pub async fn test_node(engine: Arc<Engine>, overlay: Arc<Overlay>, conditions: w
         report(ConditionKind::DiskFull),
         report(ConditionKind::DiskFilling),
     ));
-    tests.spawn(eviction::run(engine.clone(), report(ConditionKind::Eviction)));
+    tests.spawn(eviction::run(engine.clone(), overlay.clone(), report(ConditionKind::Eviction)));
     tests.spawn(test_tunnels(overlay, report(ConditionKind::Tunnels)));
     tests.spawn(test_memory(engine, report(ConditionKind::Memory)));
     tests.spawn(test_dns(report(ConditionKind::Dns)));

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use skep_engine::{Engine, EngineError, LocalVolume};
+use skep_engine::{ContainerMount, ContainerState, Engine, EngineError, LocalVolume, MountSource};
 use skep_model::managed_volume::{CopyId, CopyReport, CopyState};
 use skep_model::with_causes;
 use skep_model::work::{CopyOrder, CopyOrigin, WorkError};
@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use self::generations::GenerationSchedule;
 use self::plan::Change;
 use self::sizes::SizeSchedule;
+use crate::conversion::TASK_ID_LABEL;
 
 /// The first and the longest delay before a change is tried again, for example while a container
 /// still uses the volume.
@@ -96,6 +97,33 @@ impl CopyKeeper {
 
     pub(crate) fn order(&self, copy: CopyId) -> Option<CopyOrder> {
         self.orders.borrow().as_ref()?.iter().find(|order| order.id == copy).cloned()
+    }
+
+    /// Returns whether an operation is replacing this node's copy of a volume.
+    pub(crate) fn is_being_replaced(&self, volume: &str) -> bool {
+        self.orders.borrow().iter().flat_map(|orders| orders.iter()).any(|order| order.volume == volume && order.is_being_replaced)
+    }
+
+    /// Stops the tasks whose last writes the leader wants before a shutdown, and waits until it has them.
+    pub(crate) async fn await_last_transfers(&self) {
+        let awaited = |orders: &Orders| {
+            let awaited = orders.iter().flat_map(|orders| orders.iter()).filter(|order| order.awaits_last_transfer);
+            BTreeSet::from_iter(awaited.map(|order| order.volume.clone()))
+        };
+        let mut orders = self.orders.subscribe();
+        let volumes = awaited(&orders.borrow());
+
+        let is_awaited = |mount: &ContainerMount| matches!(&mount.source, MountSource::Volume { name, .. } if volumes.contains(name));
+        for container in self.engine.containers().list() {
+            let is_running_task = container.config.labels.contains_key(TASK_ID_LABEL) && matches!(container.state, ContainerState::Running(_));
+            if is_running_task
+                && container.config.mounts.iter().any(is_awaited)
+                && let Err(error) = self.engine.containers().signal_shutdown(&container.id).await
+            {
+                tracing::warn!(task = container.config.name, error = with_causes(&error), "cannot stop a task before the others");
+            }
+        }
+        drop(orders.wait_for(|orders| awaited(orders).is_empty()).await);
     }
 
     /// Returns this node's standby copy of the volume that `copy` belongs to.

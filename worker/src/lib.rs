@@ -25,6 +25,7 @@ mod preflight;
 mod proxy;
 mod readiness;
 mod reporter;
+mod restarts;
 mod runner;
 mod shutdown;
 pub mod step;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use skep_engine::{ContainerState, Engine, EngineError, Excess, ExitCause, HealthStatus, NetworkMode};
 use skep_images::store::ImageConfig;
-use skep_model::container::ContainerSpec;
+use skep_model::container::{ContainerSpec, Mount, MountKind};
 use skep_model::expansion::{TemplateContext, TemplateNode};
 use skep_model::port::{EPHEMERAL_PORT_MIN, PortConfig, Protocol};
 use skep_model::route::DRAIN_TIMEOUT_DEFAULT;
@@ -24,6 +24,7 @@ use crate::exits::TaskExits;
 use crate::images::{ImageAccess, ImagePuller};
 use crate::leases::Leases;
 use crate::reporter::TaskStatusReporter;
+use crate::restarts::{LeaderContact, Restarts};
 use crate::shutdown::{self, ShutdownNotice};
 use crate::step::{TaskStep, next_step};
 use crate::stopping::StoppingContainers;
@@ -66,6 +67,8 @@ pub(crate) struct TaskRunner {
     pub(crate) reporter: TaskStatusReporter,
     pub(crate) stopping: StoppingContainers,
     pub(crate) leases: Leases,
+    pub(crate) leader: LeaderContact,
+    pub(crate) restarts: Restarts,
     pub(crate) exits: TaskExits,
     pub(crate) shutdown: ShutdownNotice,
     pub(crate) desired: watch::Receiver<TaskState>,
@@ -173,7 +176,10 @@ impl TaskRunner {
                 if let Ok(payloads) = self.payloads.for_task(&self.task, &self.template_node()) {
                     drop(self.engine.containers().restore_payloads(&self.name(), payloads));
                 }
-                self.move_to(TaskState::Running, "started");
+                // The next step waits for the health check again.
+                let is_unchecked = self.task.status.state == TaskState::Starting
+                    && (is_starting(&inspection.state) || is_unhealthy(&inspection.state));
+                self.move_to(if is_unchecked { TaskState::Starting } else { TaskState::Running }, "started");
             }
         }
     }
@@ -396,8 +402,8 @@ impl TaskRunner {
         }
         // A container with a health check counts as running once it is healthy.
         let outcome = tokio::select! {
-            outcome = self.await_state(|state| !is_starting(state)) => outcome,
-            never = self.report_unusable_check() => never,
+            outcome = self.await_first_health() => outcome,
+            never = self.report_failing_check() => never,
         };
         match outcome {
             ContainerWaitOutcome::State(ContainerState::Running(running))
@@ -415,24 +421,37 @@ impl TaskRunner {
                 self.await_exposed_port(running.pid, started).await;
                 self.report(TaskState::Running, "started");
             }
-            ContainerWaitOutcome::State(state) => self.report_end(&state).await,
+            ContainerWaitOutcome::State(state) => self.handle_end(&state).await,
             ContainerWaitOutcome::Removed => self.report_gone("starting", FailureKind::Start),
             ContainerWaitOutcome::NetworkLost => self.stop(NETWORK_LOST).await,
             ContainerWaitOutcome::Restarted | ContainerWaitOutcome::ShouldStop => {}
         }
     }
 
-    /// Tells the leader if the health check of the starting task cannot be executed. Never returns.
-    async fn report_unusable_check(&self) -> ContainerWaitOutcome {
+    /// Waits until a container that has just started is healthy, has ended, or has to be replaced.
+    async fn await_first_health(&self) -> ContainerWaitOutcome {
+        match self.task.keeps_starting {
+            true => self.await_state(|state| !is_starting(state) && !is_unhealthy(state)).await,
+            false => self.await_state(|state| !is_starting(state)).await,
+        }
+    }
+
+    /// Tells the leader if the health check of the starting task cannot be executed, or has used up its retries. Never returns.
+    async fn report_failing_check(&self) -> ContainerWaitOutcome {
+        let mut status = self.task.status.clone();
         loop {
             tokio::time::sleep(PROBE_POLL_INTERVAL).await;
-            let probes = self.engine.containers().inspect(&self.name()).map(|inspection| inspection.probes);
-            if probes.is_ok_and(|probes| probes.last().is_some_and(|probe| probe.lacks_program)) {
-                let message = format!("its health check cannot be executed{:.500}", self.last_probe());
-                self.reporter
-                    .report(self.task.id, TaskStatus { message, has_unusable_check: true, ..self.task.status.clone() });
-                return std::future::pending().await;
+            let Ok(container) = self.engine.containers().inspect(&self.name()) else { continue };
+            if !status.has_unusable_check && container.probes.last().is_some_and(|probe| probe.lacks_program) {
+                status.has_unusable_check = true;
+                status.message = format!("its health check cannot be executed{:.500}", self.last_probe());
+            } else if status.failure != FailureKind::Unhealthy && is_unhealthy(&container.state) {
+                status.failure = FailureKind::Unhealthy;
+                status.error = format!("it is still starting, and its health check fails{:.500}", self.last_probe());
+            } else {
+                continue;
             }
+            self.reporter.report(self.task.id, status.clone());
         }
     }
 
@@ -583,7 +602,7 @@ impl TaskRunner {
             never = self.drain_before_shutdown() => never,
         };
         match outcome {
-            ContainerWaitOutcome::State(state) => self.report_end(&state).await,
+            ContainerWaitOutcome::State(state) => self.handle_end(&state).await,
             ContainerWaitOutcome::Restarted => self.report(TaskState::Running, "restarted"),
             ContainerWaitOutcome::Removed => self.report_gone("started", FailureKind::Other),
             ContainerWaitOutcome::NetworkLost => self.stop(NETWORK_LOST).await,
@@ -622,6 +641,61 @@ impl TaskRunner {
             self.task.status.interruption = Some(Interruption::ContainerRemoved);
         }
         self.reporter.report(self.task.id, self.task.status.clone());
+    }
+
+    /// Handles a container that has exited or is unhealthy. Only a leader can replace it. Without one, an unhealthy container
+    /// keeps running, and one that has exited is started again if that is safe.
+    async fn handle_end(&mut self, state: &ContainerState) {
+        let exited_at = Instant::now();
+        let delay = match state {
+            ContainerState::Running(_) => Some(PROBE_POLL_INTERVAL),
+            ContainerState::Exited(exit) => {
+                self.restarts.delay(&self.task, exit, exited_at).filter(|_| self.is_only_user_of_storage())
+            }
+            ContainerState::Created | ContainerState::Restarting(_) => None,
+        };
+        let Some(delay) = delay else { return self.report_end(state).await };
+
+        let mut desired = self.desired.clone();
+        let has_leader = tokio::select! {
+            answers = self.leader.answers() => answers,
+            _ = desired.wait_for(|&desired| !desired.is_wanted()) => return,
+        };
+        if has_leader {
+            return self.report_end(state).await;
+        }
+
+        // In all other cases, the next step looks at the container again.
+        let is_alone = self.leader.stays_away_for(delay).await && self.desired.has_changed().is_ok_and(|is_new| !is_new);
+        let state = self.engine.containers().inspect(&self.name()).map(|container| container.state);
+        if is_alone && matches!(state, Ok(ContainerState::Exited(_))) {
+            self.restarts.record(exited_at, Instant::now());
+            self.restart().await;
+        }
+    }
+
+    /// Returns whether no other node can mount the task's volumes, and no operation is replacing them.
+    fn is_only_user_of_storage(&self) -> bool {
+        let node = self.template_node();
+        let Ok(spec) = self.task.spec.container.expanded(&TemplateContext::new(&self.task, &node)) else { return false };
+        let is_local = |name: &str| {
+            self.engine.volumes().get(name).is_ok_and(|volume| !volume.has_device()) && !self.copies.is_being_replaced(name)
+        };
+        let is_named_volume = |mount: &&Mount| mount.kind == MountKind::Volume && !mount.source.is_empty();
+        spec.mounts.iter().filter(is_named_volume).all(|mount| mount.local_volume().is_some_and(is_local))
+    }
+
+    /// Starts the task's container again. For the leader, the task goes on.
+    async fn restart(&mut self) {
+        tracing::info!(task = self.name(), "restarting a task that has exited, because no leader can replace it");
+        self.exits.add(&self.task.service_name);
+        if let Err(error) = self.start_container(None).await {
+            return self.report_failure(TaskState::Failed, "starting", FailureKind::Start, error);
+        }
+        if self.task.status.state == TaskState::Running {
+            self.report(TaskState::Running, "restarted");
+            self.await_first_health().await;
+        }
     }
 
     async fn report_end(&mut self, state: &ContainerState) {
@@ -733,6 +807,10 @@ fn is_starting(state: &ContainerState) -> bool {
         ContainerState::Created | ContainerState::Restarting(_) => true,
         ContainerState::Exited(_) => false,
     }
+}
+
+fn is_unhealthy(state: &ContainerState) -> bool {
+    matches!(state, ContainerState::Running(running) if running.health == HealthStatus::Unhealthy)
 }
 
 fn has_ended(state: &ContainerState) -> bool {

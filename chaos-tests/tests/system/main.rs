@@ -60,6 +60,7 @@ mod manager_membership;
 mod mesh;
 mod network_state;
 mod networks;
+mod no_harm;
 mod node_calls;
 mod node_leaves;
 mod node_roles;

@@ -215,7 +215,7 @@ fn only_manager_sends_an_alert_about_its_read_only_disk() {
 }
 
 #[test]
-fn full_disk_costs_the_task_that_fills_it_but_no_volume_and_no_plain_container() {
+fn only_task_that_fills_the_disk_is_paused_and_keeps_its_files() {
     require_root!();
     let cluster = with_small_disk(1);
     let shell = terminal(cluster.host(1));
@@ -223,9 +223,25 @@ fn full_disk_costs_the_task_that_fills_it_but_no_volume_and_no_plain_container()
         "skep run -d --name plain --init --health-cmd true --health-interval 200ms -v kept:/kept busybox sleep 999",
     );
     shell.ok("skep exec plain fallocate -l 150M /large; skep service create --update-monitor 1s --name hog --init busybox sleep 999");
-    shell.ok("skep exec hog fallocate -l 1G /log || true");
-    shell.awaits("skep why", "it has removed task hog.1");
-    cluster.host(1).await_replicas("hog", "1/1");
+    let fill = "skep exec hog sh -c 'mkdir -p /app/uploads; cd /app/uploads; echo cat >photo; fallocate -l 1G video' || true";
+    shell.ok(fill);
+    shell.awaits("skep why | xargs", "which writes to /app/uploads outside of volumes");
+    shell.awaits("skep why | xargs", "It writes to /app/uploads, which is in no volume");
+    let follow = |start: &str| shell.ok(&format!("$(skep why --format json | grep -o \"skep --node n1 {start} [^']*\")"));
+    follow("cp");
+    shell.prints("cat rescued/photo; rm -r rescued", "cat");
+
+    // The next daemon resumes the task.
+    cluster.host(1).stop_daemon();
+    shell.ok(&format!("truncate -s 100M $(find {} -xdev -name large)", cluster.host(1).data().display()));
+    cluster.host(1).start_daemon_with_slow_elections();
+    shell.awaits("skep exec hog cat /app/uploads/photo", "cat");
+
+    shell.ok("skep exec hog fallocate -l 1G /app/uploads/more || true");
+    shell.awaits("skep ps --filter status=paused", "hog.1");
+    shell.awaits("skep why", "it has paused task");
+    follow("rm");
+    shell.awaits("skep exec hog sh -c 'test -e /app || echo empty'", "empty");
     shell.ok(&format!("test $(find {} -xdev -name 'tenant-*' | wc -l) -lt 3", cluster.host(1).dir().display()));
 
     let sizes = "skep system df --format '{{.Size}}' | tr -d ' B' | tr k K | numfmt --from=auto | awk '{sum += $1} END {print sum}'";
@@ -246,8 +262,8 @@ fn deleted_log_costs_its_task_but_not_a_large_neighbour() {
     let shell = terminal(cluster.host(1));
     let create = "skep service create --update-monitor 1s --init --name";
     shell.ok(&format!("{create} site busybox sleep 999; skep exec site fallocate -l 100M /uploads"));
-    shell.ok(&format!("{create} hog busybox sh -c 'exec 3>/log; rm /log; exec sleep 999'"));
-    shell.ok("skep exec hog sh -c 'fallocate -l 1G /proc/$(pidof sleep)/fd/3' || true");
+    shell.ok(&format!("{create} hog --replicas 2 busybox sh -c 'exec 3>/log; rm /log; exec sleep 999'"));
+    shell.ok("skep exec $(skep ps -qf name=hog.1) sh -c 'fallocate -l 1G /proc/$(pidof sleep)/fd/3' || true");
     shell.awaits("skep why", "it has removed task hog.1");
     shell.ok("skep exec site ls /uploads");
 }

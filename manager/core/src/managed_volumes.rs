@@ -28,6 +28,7 @@ mod failed_restore;
 pub(crate) mod findings;
 mod group;
 pub(crate) mod holds;
+mod last_writes;
 mod migrations;
 pub(crate) mod mounts;
 pub(crate) mod neighbours;

@@ -29,7 +29,7 @@ pub enum ConditionKind {
     Dns,
     /// A file system will soon be full.
     DiskFilling,
-    /// The node has recently removed a task that was filling the disk.
+    /// The node has paused a task that was filling the disk, or has recently removed one.
     Eviction,
     /// The node's clock differs from the leader's.
     Clock,

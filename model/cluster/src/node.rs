@@ -190,6 +190,10 @@ pub struct NodeDescription {
     #[serde(skip)]
     #[added]
     pub sent_at: Option<Timestamp>,
+    /// The nodes that count as down, but still answer through their tunnels. Only their daemons may be away.
+    #[serde(skip)]
+    #[added]
+    pub answering_down_nodes: BTreeSet<NodeId>,
 }
 
 /// The usage of a file system, as `df` shows it. Both sizes are zero if it is unknown.

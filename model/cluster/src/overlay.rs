@@ -177,6 +177,9 @@ pub struct Peer {
     /// The current key of the node's certificate. Workers need it to refuse replaced keys.
     #[added]
     pub node_key: Option<NodeKey>,
+    /// Whether the leader has marked the node as down.
+    #[added]
+    pub is_down: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]
@@ -246,6 +249,18 @@ pub struct OverlayTask {
     /// Whether the task's node is down, and the cluster has given the task up. See [`OverlayTask::is_lost`].
     #[added]
     pub is_replaced: bool,
+    /// Present if the task is not `serving`, but is better than no task.
+    #[added]
+    pub last_resort: Option<LastResort>,
+}
+
+/// The reason why a task only gets connections if its service has no other, the better one first.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub enum LastResort {
+    /// The task was serving when its node went down. Only the node's daemon may be away.
+    NodeIsDown,
+    /// The task is not healthy yet. It is reachable in these networks of its application, as under Compose.
+    Starting(Vec<NetworkId>),
 }
 
 /// Returns the tasks that get no connections through their service because of their readiness, and lose the open ones.
@@ -274,15 +289,38 @@ impl OverlayTask {
         self.is_replaced && avoided.contains(&self.node)
     }
 
-    /// Returns the order in which a node uses the tasks of a service: it only sends connections to those
-    /// with the lowest rank. Tasks on the nodes `avoided` come last, and near tasks before the others.
+    /// Returns whether the task can get new connections in a network, if its [rank](Self::rank) allows that.
     #[must_use]
-    pub fn rank(&self, objects: &BTreeMap<NetworkObjectKey, NetworkObject>, avoided: &BTreeSet<NodeId>) -> (bool, u8) {
+    pub fn can_serve(&self, network: NetworkId, avoided: &BTreeSet<NodeId>) -> bool {
+        match &self.last_resort {
+            None => self.serving,
+            Some(_) if avoided.contains(&self.node) => false,
+            Some(LastResort::NodeIsDown) => true,
+            Some(LastResort::Starting(networks)) => networks.contains(&network),
+        }
+    }
+
+    /// Returns the order of the tasks of a service without regard to their distance. Tasks on the nodes `avoided` come last,
+    /// and those of last resort before them.
+    #[must_use]
+    pub fn standing(&self, avoided: &BTreeSet<NodeId>) -> u8 {
+        match self.last_resort {
+            _ if avoided.contains(&self.node) => 3,
+            Some(LastResort::Starting(_)) => 2,
+            Some(LastResort::NodeIsDown) => 1,
+            None => 0,
+        }
+    }
+
+    /// Returns the order in which a node uses the tasks of a service: it only sends connections to those
+    /// with the lowest rank. Among tasks with the same [standing](Self::standing), near ones come first.
+    #[must_use]
+    pub fn rank(&self, objects: &BTreeMap<NetworkObjectKey, NetworkObject>, avoided: &BTreeSet<NodeId>) -> (u8, u8) {
         let distance = match objects.get(&NetworkObjectKey::NearTask(self.id)) {
             Some(NetworkObject::NearTask(_, locality)) => *locality as u8,
             _ => u8::MAX,
         };
-        (avoided.contains(&self.node), distance)
+        (self.standing(avoided), distance)
     }
 }
 
@@ -326,6 +364,7 @@ mod tests {
             own_targets: Targets::new(),
             readiness: None,
             is_replaced: false,
+last_resort: None,
         })
     }
 

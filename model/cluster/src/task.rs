@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
@@ -17,6 +18,9 @@ use crate::readiness::ReadinessCheck;
 use crate::resources::{Platform, Resources};
 use crate::target::Targets;
 use crate::units::{ByteSize, NanoCpus, Nanos, is_zero};
+
+/// A program that exits sooner has not worked, even if its exit code is 0. It may have put itself into the background.
+const PURPOSEFUL_RUN: Duration = Duration::from_secs(5);
 
 /// The state of a task. Its observed state and its desired state can only advance to later values
 /// in this list.
@@ -252,6 +256,16 @@ pub struct TaskSpec {
 }
 
 impl TaskSpec {
+    /// Returns whether a task can write to files that outlast it.
+    #[must_use]
+    pub fn keeps_data(&self) -> bool {
+        self.container.mounts.iter().any(|mount| match mount.kind {
+            MountKind::Volume | MountKind::Cluster => !mount.read_only && !mount.source.is_empty(),
+            MountKind::Bind => mount.binds_data(),
+            MountKind::Tmpfs | MountKind::Image => false,
+        })
+    }
+
     /// Returns all images that a task needs: its container's image, then the mounted images.
     pub fn images(&self) -> impl Iterator<Item = &str> {
         let mounts = self.container.mounts.iter().filter(|mount| mount.kind == MountKind::Image);
@@ -514,6 +528,14 @@ pub struct Task {
     #[added]
     #[serde(skip)]
     pub registry_logins: Vec<crate::registry_login::RegistryLogin>,
+    /// Whether the task comes from `skep up`. It then behaves like a container of Compose, where that differs from Swarm.
+    #[added]
+    #[serde(skip)]
+    pub follows_compose: bool,
+    /// Whether the task goes on starting while its health check fails. A database may be recovering or importing its data.
+    #[added]
+    #[serde(skip)]
+    pub keeps_starting: bool,
 }
 
 impl Task {
@@ -566,6 +588,20 @@ impl Task {
     #[must_use]
     pub fn is_done(&self) -> bool {
         self.desired_state == TaskState::Complete && self.status.state == TaskState::Complete
+    }
+
+    /// Returns whether the task has worked for a while, and has then exited with code 0. Many queue workers do so, and rely
+    /// on their restart.
+    #[must_use]
+    pub fn has_ended_on_purpose(&self) -> bool {
+        let has_worked = |since| self.status.timestamp.since(since) > PURPOSEFUL_RUN;
+        self.status.state == TaskState::Complete && self.running_since.is_some_and(has_worked)
+    }
+
+    /// Returns whether the task's container has been started.
+    #[must_use]
+    pub fn has_process(&self) -> bool {
+        self.status.container_status.as_ref().is_some_and(|status| status.pid != 0)
     }
 
     /// Returns whether the task runs, and passes its readiness check if it has one.

@@ -41,6 +41,10 @@ pub struct CopyOrder {
     pub origin: CopyOrigin,
     /// Whether the node creates the missing subpaths that tasks mount, as Compose does for bind mounts.
     pub creates_subpaths: bool,
+    /// Whether a move, a restore or a promotion is replacing the copy.
+    pub is_being_replaced: bool,
+    /// Whether the node, which shuts down, has yet to stop the copy's tasks and send their last writes to the standby copy.
+    pub awaits_last_transfer: bool,
 }
 
 /// The place from which a new current copy gets its files.

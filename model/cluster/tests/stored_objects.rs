@@ -113,6 +113,7 @@ fn node() -> Node {
             subnet_conflicts: Vec::new(),
             is_shutting_down: false,
             has_docker: false,
+            answering_down_nodes: BTreeSet::new(),
             boot: None,
             needs_reboot: false,
             floating_ip_problem: None,
@@ -214,6 +215,8 @@ fn task() -> Task {
         drain_timeout: None,
         application_name: String::new(),
         is_one_off: false,
+        follows_compose: false,
+        keeps_starting: false,
     }
 }
 

@@ -549,7 +549,7 @@ impl Swarm {
     /// connections, or for a few seconds if no leader answers.
     pub async fn announce_shutdown(&self) {
         if let Some(node) = self.active().await {
-            node.shutdown.announce().await;
+            node.shutdown.announce(node.work()).await;
         }
     }
 

@@ -17,6 +17,8 @@ pub(super) struct Layer {
     /// In the unit of the supply: bytes or inodes.
     pub(super) size: u64,
     pub(super) has_ended: bool,
+    /// Whether no other task of the service can take the work. Such a task is paused instead of removed.
+    pub(super) is_only_task: bool,
 }
 
 /// The measurements of one supply on its way down.
@@ -34,15 +36,19 @@ impl Blame {
         self.samples.keys().next().is_none_or(|&last| last.abs_diff(supply.free) > last.max(supply.floor()) / 4)
     }
 
-    /// Records a measurement, and returns the layer to remove.
+    /// Records a measurement, and returns the layer whose task has to stop writing.
     pub(super) fn handle_sample(&mut self, supply: Supply, layers: &[Layer]) -> Option<Layer> {
         let culprit = self.choose(supply, layers).cloned();
+        // A paused task frees nothing. Its neighbours must not be blamed for the space that it has taken.
+        if culprit.as_ref().is_some_and(|layer| layer.is_only_task) {
+            self.samples.clear();
+        }
         if self.is_sample_due(supply) {
             self.samples.retain(|&free, _| free > supply.free);
             self.samples
                 .insert(supply.free, layers.iter().map(|layer| (layer.container.clone(), layer.size)).collect());
         }
-        if let Some(layer) = culprit.as_ref().filter(|layer| !layer.has_ended) {
+        if let Some(layer) = culprit.as_ref().filter(|layer| !layer.has_ended && !layer.is_only_task) {
             self.offenders.entry(layer.service_id.clone()).or_insert(layer.size);
         }
         culprit
@@ -55,8 +61,9 @@ impl Blame {
     fn choose<'a>(&self, supply: Supply, layers: &'a [Layer]) -> Option<&'a Layer> {
         // The replacement of a removed task usually does the same. It must not starve its neighbours again and again.
         if !supply.is_used_up() {
-            let repeats =
-                |layer: &&Layer| self.offenders.get(&layer.service_id).is_some_and(|size| layer.size > size / 2);
+            let repeats = |layer: &&Layer| {
+                !layer.is_only_task && self.offenders.get(&layer.service_id).is_some_and(|size| layer.size > size / 2)
+            };
             return self.growing(supply, layers).into_iter().find(repeats).filter(|_| supply.free < supply.total / 2);
         }
         let ended = layers.iter().filter(|layer| layer.has_ended && layer.size >= supply.floor());
@@ -86,7 +93,8 @@ mod tests {
 
     use super::*;
 
-    /// Each row has the free part of a disk of 1000 bytes, the layers of services `a` and `b`, and the service that loses its task.
+    /// Each row has the free part of a disk of 1000 bytes, the layers of services `a` and `b`, and the service whose task is blamed.
+    /// That of `b` is its only one.
     #[track_caller]
     fn check(rows: &[(u64, [u64; 2], &str)]) {
         let mut blame = Blame::default();
@@ -96,6 +104,7 @@ mod tests {
                 service_id: name.into(),
                 size,
                 has_ended: false,
+                is_only_task: name == "b",
             });
             let culprit = blame.handle_sample(Supply { unit: Unit::Bytes, free, total: 1000 }, &layers);
             assert_eq!(culprit.map(|layer| layer.container).unwrap_or_default(), expected, "with {free} free");
@@ -111,6 +120,12 @@ mod tests {
     #[test]
     fn daemon_that_starts_on_a_full_disk_waits_until_a_layer_grows() {
         check(&[(0, [700, 0], ""), (0, [700, 0], ""), (100, [700, 0], ""), (0, [800, 0], "a")]);
+    }
+
+    #[test]
+    fn only_task_is_blamed_once_each_time_that_it_fills_the_disk() {
+        check(&[(900, [100, 0], ""), (20, [110, 870], "b"), (19, [111, 870], ""), (130, [0, 870], "")]);
+        check(&[(900, [0, 0], ""), (20, [0, 880], "b"), (900, [0, 0], ""), (400, [0, 500], ""), (20, [0, 880], "b")]);
     }
 
     #[test]

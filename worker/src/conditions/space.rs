@@ -5,13 +5,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use skep_engine::Engine;
+use skep_engine::{ContainerDetails, Engine};
 use skep_host_files::disk::{Footprint, footprint};
 use skep_host_files::reserve::{Supply, Unit};
 use skep_model::condition::Condition;
 use skep_model::units::ByteSize;
 
 use super::forecast::{self, Forecast};
+use super::layers;
 use super::report::Report;
 
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -102,6 +103,8 @@ struct Measurement {
     /// The fewest free bytes or inodes since then.
     free: u64,
     survey: Survey,
+    /// The result of [`describe_layers`].
+    layers: BTreeMap<String, String>,
 }
 
 impl Measurement {
@@ -130,7 +133,9 @@ impl Surveys {
             }
             Some(_) | None => {
                 let survey = self.measure().await;
-                self.latest = Some(Measurement { at: Instant::now(), free: shortage.supply.free, survey });
+                let (engine, supply) = (self.engine.clone(), shortage.supply);
+                let layers = tokio::task::spawn_blocking(move || describe_layers(&engine, supply)).await.unwrap_or_default();
+                self.latest = Some(Measurement { at: Instant::now(), free: supply.free, survey, layers });
             }
         }
 
@@ -143,13 +148,14 @@ impl Surveys {
         }
         users.retain(|&(_, size, _)| size >= shortage.supply.floor() / 4);
         users.sort();
-        let describe = |(growth, size, name)| {
+        let describe = |(growth, size, name): (u64, u64, &String)| {
             let change = if (1..size).contains(&growth) {
                 format!(", after growing by {}", amount(growth, unit))
             } else {
                 String::new()
             };
-            format!("{name}: {}{change}", amount(size, unit))
+            let layer = self.latest.as_ref().and_then(|latest| latest.layers.get(name)).map_or("", String::as_str);
+            format!("{name}: {}{change}{layer}", amount(size, unit))
         };
         users.into_iter().rev().take(NAMED_MAX).map(describe).collect()
     }
@@ -165,6 +171,20 @@ pub(super) fn amount(count: u64, unit: Unit) -> String {
         Unit::Bytes => ByteSize(count.cast_signed()).to_string(),
         Unit::Inodes => format!("{count} files"),
     }
+}
+
+/// Says where each task with a large writable layer writes, and what will follow. The keys are those of a [`Survey`].
+fn describe_layers(engine: &Engine, supply: Supply) -> BTreeMap<String, String> {
+    let large = layers::of_tasks(engine).into_iter().filter(|(_, dir)| footprint(dir).of(supply.unit) >= supply.floor());
+    let describe = |(container, dir): (ContainerDetails, PathBuf)| {
+        let text = format!(
+            ". It writes to {}, which is in no volume. If it fills the disk, it is paused, or removed with these files if its \
+             service has other tasks",
+            layers::largest_directory(&dir, supply.unit).display()
+        );
+        (format!("container {}", container.config.name), text)
+    };
+    large.map(describe).collect()
 }
 
 fn survey(engine: &Engine) -> Survey {
@@ -218,7 +238,7 @@ mod tests {
     fn users_of_a_disk_are_measured_again_once_space_was_freed() {
         let is_outdated = |seconds, free| {
             let measurement =
-                Measurement { at: Instant::now() - Duration::from_secs(seconds), free: 5 << 30, survey: Survey::new() };
+                Measurement { at: Instant::now() - Duration::from_secs(seconds), free: 5 << 30, survey: Survey::new(), layers: BTreeMap::new() };
             measurement.is_outdated(&Supply { unit: Unit::Bytes, free, total: 100 << 30 })
         };
         assert_eq!([4 << 30, (5 << 30) + 4096, 6 << 30].map(|free| is_outdated(61, free)), [false, false, true]);

@@ -123,6 +123,8 @@ mod tests {
     fn order(id: CopyId, state: CopyState, is_unconfirmed: bool) -> CopyOrder {
         let (labels, options, generation, origin, creates_subpaths) = Default::default();
         CopyOrder {
+            is_being_replaced: false,
+            awaits_last_transfer: false,
             id,
             volume: "data".into(),
             state,

@@ -43,7 +43,7 @@ impl ProxyState {
         };
         let address = |task: &OverlayTask| task.addresses.first().map(|&(_, address)| address);
         let cut_off = cut_off(tasks(), avoided);
-        let is_serving = |task: &OverlayTask| task.serving && !cut_off.contains(&task.id);
+        let is_serving = |task: &OverlayTask| task.can_serve(ingress, avoided) && !cut_off.contains(&task.id);
         let mut config = ProxyConfig {
             cut_off: tasks().filter(|task| cut_off.contains(&task.id)).filter_map(address).collect(),
             lost: tasks()

@@ -720,6 +720,19 @@ fn power_cuts_and_exits_with_code_0_do_not_fail_a_release() {
 }
 
 #[test]
+fn worker_that_ends_itself_restarts_at_once_and_is_no_problem() {
+    let mut world = site(vec![service("worker", "1")]);
+    for _ in 0..5 {
+        watch(&mut world, 10);
+        let mut task = Task::clone(world.tables.tasks.iter().find(|task| task.is_runnable()).unwrap());
+        task.status = TaskStatus { state: TaskState::Complete, timestamp: world.now, ..TaskStatus::default() };
+        world.write(vec![Action::Update(task.into())]);
+        world.pass(Duration::ZERO);
+        assert_eq!((state(&world).as_str(), problems(&world)), ("at 1; Succeeded; worker:1", Vec::new()));
+    }
+}
+
+#[test]
 fn release_says_that_it_waits_for_an_old_task() {
     let mut world = deployed();
     let second = deployment(&world, vec![service("api", "2")]);

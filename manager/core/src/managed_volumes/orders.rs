@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use skep_model::backup::Location;
+use skep_model::managed_volume::CopyState;
 use skep_model::units::ByteSize;
 use skep_model::volume_operation::{Phase, Request};
 use skep_model::volume_policy::{BackupPolicy, PAUSE_MAX_DEFAULT};
@@ -20,8 +21,10 @@ use skep_tables::{Key, Tables, Transaction};
 use super::catalog::{stored, target};
 use super::group::{Group, policies, standby_policy, tasks_of};
 use super::holds::old_node;
+use super::last_writes::is_transfer_awaited;
 use super::outcome::planned_backup;
 use super::relay::is_manager;
+use super::schedule::standby_owner;
 use super::start::location;
 use super::steps::{needed_nodes, unfinished};
 
@@ -30,8 +33,17 @@ const MESSAGE_LEN_MAX: usize = 2048;
 
 /// Returns all orders for a node.
 pub fn of_node(tables: &Tables, node: NodeId) -> VolumeOrders {
+    let is_shutting_down = tables.nodes.get(node).is_some_and(|node| node.description.is_shutting_down);
+    let replacing = unfinished(tables).filter(|operation| {
+        matches!(operation.request, Request::Move { .. } | Request::Restore { .. } | Request::Promote { .. })
+    });
+    let replaced = &BTreeSet::from_iter(replacing.flat_map(|operation| &operation.parts).filter_map(|part| part.old));
+    let awaits_last_transfer = |name: &str| {
+        is_shutting_down && standby_owner(tables, name).is_some_and(|owner| is_transfer_awaited(tables, owner))
+    };
+
     let copies = tables.managed_volumes.find(Key::Node(node)).flat_map(|volume| {
-        volume.copies.iter().filter(|copy| copy.node == node).map(|copy| CopyOrder {
+        volume.copies.iter().filter(|copy| copy.node == node).map(move |copy| CopyOrder {
             id: copy.id,
             volume: volume.name.clone(),
             state: copy.state,
@@ -41,6 +53,8 @@ pub fn of_node(tables: &Tables, node: NodeId) -> VolumeOrders {
             generation: copy.generation,
             origin: super::directories::origin(volume, copy),
             creates_subpaths: volume.project_path.is_some(),
+            is_being_replaced: replaced.contains(&copy.id),
+            awaits_last_transfer: copy.state == CopyState::Current && awaits_last_transfer(&volume.name),
         })
     });
     let work = unfinished(tables).filter(|operation| awaits_result(operation)).filter_map(|operation| {

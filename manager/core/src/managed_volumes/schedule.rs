@@ -21,7 +21,7 @@ use super::mounts::named_mounts;
 use super::outcome::{BACKUPS_MAX, edit, edit_attempts};
 use super::reverted::is_up;
 use super::steps::unfinished;
-use super::{backup_sets, failed_restore, start};
+use super::{backup_sets, failed_restore, last_writes, start};
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
 use crate::plan::wakeup::NextWakeup;
@@ -92,13 +92,17 @@ fn plan_standby_copies(draft: &mut Draft<'_>, wakeup: &mut NextWakeup) -> Result
             unfinished(tables).filter(|operation| group.copies.keys().any(|name| operation.volumes().contains(&**name)))
         };
         if is_lost(tables, copy.node, now) {
+            if let Some(node) = tables.nodes.get(copy.node) {
+                wakeup.has_passed(node.status.since, last_writes::RETURN_TIMEOUT, now);
+            }
             let failover = failover(tables, volume, now).ok().flatten();
             requests.extend(
                 failover.filter(|_| !others().any(|operation| matches!(operation.request, Request::Promote { .. }))),
             );
         } else if is_up(tables, copy)
             && others().all(|operation| matches!(operation.request, Request::BackUp { .. }))
-            && wakeup.has_passed(volume.standby_attempt.at, policy.every.duration(), now)
+            && (wakeup.has_passed(volume.standby_attempt.at, policy.every.duration(), now)
+                || last_writes::is_transfer_due(tables, volume))
         {
             requests.push(Request::UpdateStandby { volume: volume.name.clone() });
         }
@@ -188,6 +192,9 @@ pub(super) fn failover(tables: &Tables, volume: &ManagedVolume, now: Timestamp) 
         } else if writes {
             return Err(format!("service {} is not exclusive, and may still run", task.service_name));
         }
+    }
+    if let Some(reason) = last_writes::reason_to_wait(tables, volume, node, standby.data_time, now) {
+        return Err(reason);
     }
     let request = Request::Promote { volume: volume.name.clone(), copy: standby.id };
     start::prepare(tables, &request).map_err(|error| error.message)?;

@@ -80,9 +80,9 @@ fn remedy(kind: ConditionKind, node: &str) -> String {
         ConditionKind::DiskFull | ConditionKind::DiskFilling => format!(
             "See what uses the space with 'skep --node {node} system df'. Then delete data, move a volume with 'skep volume move', or enlarge the disk."
         ),
-        ConditionKind::Eviction => {
-            "Let the program log to its standard output, and keep its data in a volume.".to_owned()
-        }
+        ConditionKind::Eviction => format!(
+            "Free some space on {node}. Then let the program log to its standard output, and keep its data in a volume."
+        ),
         ConditionKind::Memory => "Set deploy.resources.limits.memory for the largest user, or add memory.".to_owned(),
         ConditionKind::Dns => format!("Check /etc/resolv.conf on {node}, and the servers that it names."),
         ConditionKind::Clock => format!("Run 'timedatectl set-ntp true' on {node} and on the managers."),

@@ -27,7 +27,7 @@ pub(super) fn has_failed(task: &Task) -> bool {
     let condition = task.spec.restart_policy.as_ref().map(|policy| policy.condition).unwrap_or_default();
     let must_run = task.job_iteration.is_none() && condition == RestartCondition::Any;
     matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
-        || task.status.state == TaskState::Complete && must_run
+        || task.status.state == TaskState::Complete && must_run && !task.has_ended_on_purpose()
 }
 
 /// Returns the failed tasks with this spec, oldest first.
@@ -173,6 +173,10 @@ fn by_kind(tables: &Tables, service: &Service, task: &Task, node: &str) -> Probl
         (.., Some(secret)) => (
             format!("it failed, and lacked the secret {secret} that its settings refer to"),
             format!("Create the secret if necessary, and list {secret} under 'secrets' of the service."),
+        ),
+        (FailureKind::Unhealthy, ..) if status.state == TaskState::Starting => (
+            "its health check has not passed yet. The task goes on, because it may be recovering its data".to_owned(),
+            format!("See its progress with 'skep logs {name}'. If it hangs, run 'skep restart {name}'."),
         ),
         (FailureKind::Unhealthy, ..) if status.error.contains("not found") => (
             "its health check failed".to_owned(),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use skep_model::constraint::Constraint;
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
 use skep_model::service::UpdateState;
-use skep_model::task::Slot;
+use skep_model::task::{FailureKind, Slot};
 use skep_model::{Node, NodeId, NodeState, Service, ServiceMode, Task, TaskState, Timestamp};
 use skep_tables::Tables;
 
@@ -247,6 +247,7 @@ fn missing_reason(tables: &Tables, refusals: &Refusals, service: &Service, depth
         _ if failures::has_failed(task) || task.status.interruption.is_some() => {
             Some(failures::explain(tables, service, task, &all))
         }
+        None if task.status.failure == FailureKind::Unhealthy => Some(failures::explain(tables, service, task, &all)),
         _ if is_pending(task) => pending_reason(tables, refusals, service, task, depth),
         Some(node) if task.status.error.is_empty() => {
             Some(Problem::new(format!("node {} is {}", node.display_name(), node.status.state.as_str())))

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_model::{Application, ManagedVolumeId, Release, Service, Timestamp};
+use skep_model::{Application, ManagedVolumeId, Owner, Release, Service, Timestamp};
 use skep_tables::{Key, Tables};
 
 /// Returns the releases of an application, oldest first.
@@ -18,6 +18,14 @@ pub fn releases<'a>(tables: &'a Tables, application: &Application) -> Vec<&'a Ar
 #[must_use]
 pub fn release<'a>(tables: &'a Tables, application: &Application, number: u64) -> Option<&'a Arc<Release>> {
     tables.releases.find(Key::Owner(application.owner())).find(|release| release.number == number)
+}
+
+/// Returns whether the services of an owner come from `skep up`. A copy without a release is like its original.
+pub(crate) fn follows_compose(tables: &Tables, owner: Owner) -> bool {
+    let Some(application) = tables.application(owner) else { return false };
+    let original = application.copy_of.and_then(|id| tables.applications.get(id));
+    let mut current = std::iter::once(application).chain(original).filter_map(|it| release(tables, it, it.current));
+    current.next().is_some_and(|current| current.spec.follows_compose)
 }
 
 /// Returns the services of an application, without those that are being removed and one-off containers.

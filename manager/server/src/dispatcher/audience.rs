@@ -88,7 +88,9 @@ impl Audience {
                 return;
             }
             (Some(Object::Service(before)), Some(Object::Service(after)))
-                if before.spec.prefer != after.spec.prefer || before.spec.targets() != after.spec.targets() =>
+                if before.spec.prefer != after.spec.prefer
+                    || before.spec.targets() != after.spec.targets()
+                    || (before.stopped, before.removed) != (after.stopped, after.removed) =>
             {
                 tables.tasks_of_service(after.id).for_each(|task| self.add_task(task));
             }

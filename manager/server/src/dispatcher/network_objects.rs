@@ -10,19 +10,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use skep_manager_core::routes;
 use skep_manager_core::services::allocator;
 use skep_model::expansion::{TemplateContext, TemplateNode};
 use skep_model::overlay::{
-    Digests, Fingerprint, NetworkObject, NetworkObjectKey, OverlayAttachment, OverlayNetwork, OverlayService,
+    Digests, Fingerprint, LastResort, NetworkObject, NetworkObjectKey, OverlayAttachment, OverlayNetwork, OverlayService,
     OverlayTask, Peer, ServiceNetwork,
 };
 use skep_model::port::PortConfig;
 use skep_model::readiness::TaskReadiness;
 use skep_model::target::Targets;
 use skep_model::{
-    Network, NetworkAttachment, NetworkId, Node, NodeId, NodeState, Owner, Service, Task, TaskId, encoding,
+    Network, NetworkAttachment, NetworkId, Node, NodeId, NodeState, Owner, Service, Task, TaskId, TaskState, encoding,
 };
 use skep_raft_store::{Key, Tables};
 use skep_rpc::grpc;
@@ -339,6 +340,7 @@ pub(super) fn peer(node: &Node) -> Option<Peer> {
         // Older nodes stop using AES-GCM when they receive this value.
         encryption: skep_model::cluster::OverlayEncryption::WireGuard,
         node_key: node.trust.key,
+        is_down: node.status.state == NodeState::Down,
     })
 }
 
@@ -421,6 +423,7 @@ fn task_object(tables: &Tables, task: &Task, networks: &BTreeSet<NetworkId>) -> 
         readiness,
         is_replaced: !task.desired_state.is_wanted()
             && tables.nodes.get(node).is_none_or(|node| node.is_down_for(task.id)),
+        last_resort: last_resort(tables, task),
     };
     (!object.addresses.is_empty()).then_some(object)
 }
@@ -433,12 +436,34 @@ fn service_state(task: &Task, node: Option<&Node>) -> (bool, Option<TaskReadines
         true => TaskReadiness::Ready,
         false => TaskReadiness::NotReady,
     });
-    let may_run = node
-        .map(|node| &node.description)
-        .is_some_and(|it| !it.is_shutting_down && !it.exited_tasks.contains(&task.id));
+    let may_run = node.is_some_and(|node| may_run(task, node));
     // If a ready task's node is down, each node decides by itself whether to use the task.
     let is_reachable = !is_down || readiness.is_some();
     (may_run && is_reachable && task.is_ready() && task.desired_state.is_wanted(), readiness)
+}
+
+/// Returns whether nothing says that the container of a task has ended, or soon will.
+fn may_run(task: &Task, node: &Node) -> bool {
+    !node.description.is_shutting_down && !node.description.exited_tasks.contains(&task.id)
+}
+
+/// Returns [`OverlayTask::last_resort`]. A task with a readiness check has its own rule.
+fn last_resort(tables: &Tables, task: &Task) -> Option<LastResort> {
+    let node = tables.nodes.get(task.node_id?).filter(|node| task.spec.ready.is_none() && may_run(task, node))?;
+    if !node.is_down_for(task.id) {
+        let is_starting = task.status.state == TaskState::Starting && task.is_runnable() && task.has_process();
+        let is_own = |&id: &NetworkId| tables.networks.get(id).is_some_and(|network| network.owner == task.owner);
+        let own_networks = task.networks.iter().map(|joined| joined.network).filter(is_own);
+        return (is_starting && task.follows_compose).then(|| LastResort::Starting(own_networks.collect()));
+    }
+
+    // Once the cluster has given a task up, another copy of its data may be the current one.
+    let is_wanted = |service: &Arc<Service>| !service.stopped && !service.removed;
+    let awaits_replacement = task.desired_state == TaskState::Shutdown
+        && !task.spec.keeps_data()
+        && tables.services.get(task.service_id).is_some_and(is_wanted);
+    let may_serve = task.is_ready() && !task.spec.exclusive && !node.restrictions.is_out_of_service;
+    (may_serve && (task.is_runnable() || awaits_replacement)).then_some(LastResort::NodeIsDown)
 }
 
 /// Returns whether the containers of a node can be expected to answer.

@@ -276,6 +276,42 @@ fn failover_waits_for_the_end_of_the_lease_and_keeps_the_old_copy() {
 }
 
 #[test]
+fn failover_that_loses_writes_waits_for_a_node_that_is_likely_to_return() {
+    let signs: [fn(&mut World); 2] = [
+        |world| world.node(2, |node| node.description.is_shutting_down = true),
+        |world| world.node(3, |other| other.description.answering_down_nodes = [node(2)].into()),
+    ];
+    for give_sign in signs {
+        let mut lab = with_standby(Some(100));
+        give_sign(&mut lab.world);
+        lab.set_state(2, NodeState::Down);
+        lab.end_leases();
+        lab.pass(170);
+        lab.check(&[], "n1:Incomplete n1:Standby n2:Current", "three minutes to return");
+        lab.pass(20);
+        lab.check(&[1], "n1:Current n2:Outdated n3:Standby", "has failed over");
+    }
+}
+
+#[test]
+fn node_that_shuts_down_sends_its_last_writes_and_is_not_awaited_then() {
+    let mut lab = with_standby(Some(300));
+    let is_delayed = |lab: &Lab| orders::of_node(&lab.world.tables, node(2)).copies[0].awaits_last_transfer;
+    lab.world.node(2, |node| node.description.is_shutting_down = true);
+    lab.pass(1);
+    assert!(is_delayed(&lab));
+
+    lab.world.outcome = |task| if task.node_id == Some(node(2)) { TaskState::Failed } else { TaskState::Running };
+    lab.settle();
+    let standby = lab.volume("data").copies_in(CopyState::Standby).next().unwrap();
+    assert_eq!((standby.data_time, is_delayed(&lab)), (lab.world.now, false));
+
+    lab.set_state(2, NodeState::Down);
+    lab.pass(20);
+    assert_eq!(lab.slots(), [1], "{}", lab.messages());
+}
+
+#[test]
 fn failover_never_uses_a_copy_that_is_too_old() {
     let mut lab = with_standby(Some(300));
     lab.error = |_, _| Some(WorkError { message: "disk full".into(), is_temporary: false });

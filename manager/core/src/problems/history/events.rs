@@ -179,7 +179,7 @@ impl<'a> Recorder<'a> {
             (None, TaskState::Failed | TaskState::Rejected) => {
                 (EventKind::Crash, format!("{name} {}", describe_failure(new)))
             }
-            (None, TaskState::Complete) if new.job_iteration.is_none() && should_keep_running => {
+            (None, TaskState::Complete) if new.job_iteration.is_none() && should_keep_running && !new.has_ended_on_purpose() => {
                 (EventKind::Crash, format!("{name} exited with code 0"))
             }
             (None, _) => return,

@@ -109,7 +109,7 @@ fn unmet(tables: &Tables, waiting: &Service, dependency: &Dependency) -> Option<
     let joins_network = waiting.spec.task_template.network_provider() == Some(name);
     if joins_network
         && dependency.condition == DependencyCondition::ServiceStarted
-        && tasks.iter().any(|task| has_process(task))
+        && tasks.iter().any(|task| task.has_process())
     {
         return None;
     }
@@ -171,10 +171,6 @@ fn has_starting_replica(tasks: &[&Arc<Task>]) -> bool {
     };
     let is_first = |task: &Task| tasks.iter().all(|other| other.id == task.id || other.slot != task.slot);
     tasks.iter().any(|task| is_starting(task) && is_first(task))
-}
-
-fn has_process(task: &Task) -> bool {
-    task.status.container_status.as_ref().is_some_and(|status| status.pid != 0)
 }
 
 fn has_failed(task: &Task) -> bool {

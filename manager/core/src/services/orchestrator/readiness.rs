@@ -110,7 +110,7 @@ pub(crate) fn assess_slots(
     let may_finish = plan.is_job() || policy.condition != RestartCondition::Any;
     let has_failed = |task: &Task| match task.status.state {
         TaskState::Failed | TaskState::Rejected => true,
-        state => state == TaskState::Complete && !may_finish,
+        state => state == TaskState::Complete && !may_finish && !task.has_ended_on_purpose(),
     };
     let is_current = |task: &&Arc<Task>| slots.map_or_else(|| !plan.is_dirty(task), |slots| slots.contains(&task.slot));
     let current = || plan.changes.iter().map(|change| &change.task).filter(is_current);
@@ -187,7 +187,7 @@ fn count_slots(
                 counts.waiting = Some(WAITING_FOR_OLD_TASK.to_owned());
             }
             TaskState::Preparing => counts.waiting = Some("getting the image".to_owned()),
-            TaskState::Starting if task.status.container_status.as_ref().is_some_and(|status| status.pid != 0) => {
+            TaskState::Starting if task.has_process() => {
                 counts.waiting = Some(task.status.message.clone());
             }
             TaskState::Complete if may_finish => counts.finished += 1,

@@ -6,8 +6,8 @@
 //! another one immediately would only repeat the request to the registry.
 //!
 //! The delay grows while a slot keeps failing, unlike in Docker Swarm, which retries every five
-//! seconds forever. The delay is reset when a task has run for [`SUCCESSFUL_RUN`], or when the
-//! slot's node has been down.
+//! seconds forever. The delay is reset when a task has run for [`SUCCESSFUL_RUN`] or has ended
+//! on purpose, or when the slot's node has been down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -158,7 +158,7 @@ fn failures_in_a_row(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, history:
             let ran = task.running_since.map_or(Duration::ZERO, |since| end.since(since));
             let node = task.node_id.and_then(|node| cluster.tables.nodes.get(node));
             let was_node_down = node.is_some_and(|node| node.status.since > end);
-            ran < SUCCESSFUL_RUN && !was_node_down
+            ran < SUCCESSFUL_RUN && !task.has_ended_on_purpose() && !was_node_down
         })
         .count()
 }
@@ -230,7 +230,9 @@ fn delay(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, history: &[&TaskChan
         return Duration::ZERO;
     }
     let policy = plan.service.spec.task_template.restart_policy.as_ref();
-    let base = policy.and_then(|policy| policy.delay).map_or(DELAY, skep_model::units::Nanos::duration);
+    let is_restarted_at_once = predecessor(history).is_some_and(|task| task.follows_compose && task.has_ended_on_purpose());
+    let default = if is_restarted_at_once { Duration::ZERO } else { DELAY };
+    let base = policy.and_then(|policy| policy.delay).map_or(default, skep_model::units::Nanos::duration);
     let failed = failures_in_a_row(plan, cluster, history);
     let doublings = u32::try_from(failed.saturating_sub(FAILURES_WITHOUT_BACKOFF)).unwrap_or(0).min(8);
     (base * 2u32.pow(doublings)).min(DELAY_MAX.max(base))

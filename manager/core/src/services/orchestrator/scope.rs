@@ -87,8 +87,9 @@ impl Scope {
     pub(super) fn add_change(&mut self, tables: &Tables, change: &Change, now: Timestamp) {
         match (&change.before, &change.after) {
             (Some(Object::Node(before)), Some(Object::Node(after))) if !affects_tasks(before, after) => {
-                let is_relevant =
-                    before.description.copies != after.description.copies || before.evacuation != after.evacuation;
+                let is_relevant = before.description.copies != after.description.copies
+                    || before.description.answering_down_nodes != after.description.answering_down_nodes
+                    || before.evacuation != after.evacuation;
                 if is_relevant || before.raft != after.raft || before.takes_standby_copies != after.takes_standby_copies
                 {
                     self.events.insert(Event::Volumes);

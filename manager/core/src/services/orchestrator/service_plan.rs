@@ -13,6 +13,7 @@ use skep_model::{Node, NodeId, Service, ServiceMode, ServiceSpec, Task, TaskStat
 
 use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskChange, TaskIdGenerator, local_volumes};
 use crate::managed_volumes::mounts;
+use crate::queries::releases::follows_compose;
 use crate::services::host_names;
 use crate::services::leases::may_hold_lease;
 use crate::services::listening::UsualPorts;
@@ -356,6 +357,11 @@ impl ServicePlan {
         ids: TaskIdGenerator<'_>,
     ) -> TaskChange {
         let spec = &self.service.spec;
+        let follows_compose = follows_compose(cluster.tables, self.service.owner);
+        // If an adoption fails, Docker's container takes over again, with its own data.
+        let adoption = cluster.tables.application_name(self.service.owner).and_then(|name| cluster.tables.adoptions.by_name(name));
+        let can_return_to_docker = adoption.is_some_and(|adoption| !adoption.phase.has_ended());
+
         let task = Task {
             id: ids(),
             // The store sets `version` and `spec_version` when it writes the task. `created_at` is
@@ -400,6 +406,8 @@ impl ServicePlan {
             drain_timeout: None,
             application_name: cluster.tables.application_name(self.service.owner).unwrap_or_default().to_owned(),
             is_one_off: self.service.one_off.is_some(),
+            follows_compose,
+            keeps_starting: follows_compose && spec.task_template.keeps_data() && !can_return_to_docker,
             host_name: host_names::of_replica(cluster.tables, &self.service, slot),
             usual_ports: self
                 .usual_ports

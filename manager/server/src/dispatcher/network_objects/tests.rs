@@ -1,5 +1,3 @@
-use std::sync::Arc;
-
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use skep_model::fixtures::{cluster, task};
@@ -115,6 +113,35 @@ fn tasks_get_no_connections_from_the_shutdown_of_their_node_until_they_are_repla
         });
         let object = task_object(&sessions.latest.tables, &running(7, 2), &sessions.sent[&OWN].interests.networks);
         assert_eq!(object.unwrap().serving, expected);
+    }
+}
+
+#[test]
+fn task_of_a_silent_node_is_a_last_resort_unless_it_is_fenced_or_its_data_was_given_up() {
+    let mut sessions = Sessions::new(1);
+    sessions.apply(|tables, tx| {
+        let mut silent = node(2);
+        silent.status.state = NodeState::Down;
+        tx.create(silent);
+        tx.create(cluster());
+        let mut spec = ServiceSpec::default();
+        Arc::make_mut(&mut spec.task_template).container.image = "web".into();
+        skep_manager_core::services::service::create(tables, tx, ServiceId::from_u128(1), Owner::Cluster, spec).unwrap();
+    });
+    for (desired_state, has_volume, exclusive, expected) in [
+        (TaskState::Running, true, false, true),
+        (TaskState::Running, true, true, false),
+        (TaskState::Shutdown, false, false, true),
+        (TaskState::Shutdown, true, false, false),
+        (TaskState::Remove, false, false, false),
+    ] {
+        let mut task = Task { desired_state, service_id: ServiceId::from_u128(1), ..task(7, 2, 1) };
+        task.status.state = TaskState::Running;
+        let spec = Arc::make_mut(&mut task.spec);
+        spec.exclusive = exclusive;
+        let volume = skep_model::container::Mount { source: "data".into(), ..Default::default() };
+        spec.container.mounts.extend(has_volume.then_some(volume));
+        assert_eq!(last_resort(&sessions.latest.tables, &task), expected.then_some(LastResort::NodeIsDown));
     }
 }
 

@@ -1,0 +1,101 @@
+//! Tests that Skep takes nothing away unless something better can take its place.
+
+use skep_chaos_tests::{Host, TestCluster, require_root};
+
+use crate::sick_nodes::terminal;
+
+const SERVER: &str = "image: busybox, init: true, restart: always";
+
+#[test]
+fn failing_health_checks_neither_cut_an_import_off_nor_keep_members_apart() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    let host = cluster.host(1);
+    host.import_busybox();
+    let shell = terminal(host);
+    let import = "echo start >>/data/log; until test -e /data/done; do sleep 0.1; done; touch /up; exec sleep 999";
+    let both_answer = "nc -w1 one 9300 </dev/null && nc -w1 two 9300 </dev/null";
+    let compose = format!(
+        "services:
+  db: {{{SERVER}, command: [sh, -c, '{import}'], volumes: ['data:/data'], healthcheck: {{test: test -e /up, interval: 200ms}}}}
+  one: &member {{{SERVER}, command: httpd -f -p 9300, healthcheck: {{test: '{both_answer}', interval: 2s, retries: 15}}}}
+  two: *member
+volumes: {{data: {{}}}}"
+    );
+    shell.write("compose.yaml", &compose);
+    shell.ok("skep up -d");
+
+    shell.awaits("skep why db", "its health check has not passed yet");
+    host.stop_daemon();
+    host.start_daemon();
+    shell.awaits("skep why db", "its health check has not passed yet");
+
+    let data = host.data().join("volumes/shop_data/_data").display().to_string();
+    shell.ok(&format!("touch {data}/done; skep up"));
+    assert_eq!(shell.ok("skep exec db cat /data/log"), "start\n");
+}
+
+#[test]
+fn only_task_serves_without_its_daemon_and_is_restarted_without_a_leader() {
+    require_root!();
+    let cluster = TestCluster::swarm(2, 1);
+    cluster.hosts().for_each(Host::import_busybox);
+    let [manager, worker] = [1, 2].map(|number| terminal(cluster.host(number)));
+    let on = |node| format!("deploy: {{placement: {{constraints: [node.hostname=={node}]}}, restart_policy: {{delay: 1s}}}}");
+    let serve = "cp /run/secrets/word /data/index.html; exec httpd -f -p 8000 -h /data";
+    let compose = format!(
+        "services:
+  db: {{{SERVER}, command: [sh, -c, '{serve}'], volumes: ['data:/data'], secrets: [word], ports: ['8080:8000'], {}}}
+  web: {{{SERVER}, command: sleep 999, {}}}
+volumes: {{data: {{}}}}
+secrets: {{word: {{file: word}}}}",
+        on("n2"),
+        on("n1")
+    );
+    manager.write("word", "honey");
+    manager.write("compose.yaml", &compose);
+    manager.ok("skep up");
+
+    cluster.host(2).stop_daemon();
+    manager.awaits("skep service ps --no-trunc shop_db", "which is down");
+    manager.prints("skep exec web timeout 5 wget -qO- db:8000", "honey");
+    cluster.host(2).start_daemon();
+    manager.awaits("skep why", "No problems");
+    let container = worker.ok("skep ps -q");
+
+    // The crash comes before the worker can know that its leader is gone.
+    cluster.host(1).power().cut();
+    worker.ok("kill -9 $(skep inspect -f '{{.State.Pid}}' $(skep ps -q))");
+    worker.awaits("grep -c 'restarting a task' ../log", "1");
+    worker.awaits("curl -sm 1 127.0.0.1:8080", "honey");
+    cluster.host(1).power().on();
+    manager.awaits("skep exec web timeout 2 wget -qO- db:8000", "honey");
+    assert_eq!(worker.ok("skep ps -q"), container);
+}
+
+#[test]
+fn neither_a_stopped_daemon_nor_a_shutdown_costs_a_write() {
+    require_root!();
+    let cluster = TestCluster::swarm(2, 1);
+    cluster.hosts().for_each(Host::import_busybox);
+    let (manager, home) = (terminal(cluster.host(1)), cluster.host(2));
+    let serve = "trap \"echo stopped >>/data/log; exit\" TERM; while :; do sleep 0.1; done";
+    let compose = format!(
+        "services: {{db: {{{SERVER}, command: [sh, -c, '{serve}'], volumes: ['data:/data'], x-exclusive: true}}}}
+volumes: {{data: {{x-standby: {{every: 10m, failover: {{max-loss: 1h}}}}}}}}"
+    );
+    manager.write("compose.yaml", &compose);
+    manager.ok("skep node update --availability pause n1; skep up; skep node activate n1");
+    manager.awaits("skep status | grep ^shop_data", " second");
+    manager.ok("skep exec db sh -c 'echo order >>/data/log'");
+
+    home.stop_daemon();
+    manager.awaits("skep why | xargs", "still answers through its tunnels");
+    home.start_daemon();
+    manager.awaits("skep exec db cat /data/log", "order");
+
+    let [data, run] = [home.data(), home.dir().join("run")].map(|path| path.display().to_string());
+    home.ok(&["shutdown", "--data-root", &data, "--exec-root", &run]);
+    home.power().cut();
+    manager.awaits("skep exec $(skep ps -q) cat /data/log", "order\nstopped");
+}
