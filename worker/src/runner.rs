@@ -665,12 +665,15 @@ impl TaskRunner {
             return self.report_end(state).await;
         }
 
-        // In all other cases, the next step looks at the container again.
         let is_alone = self.leader.stays_away_for(delay).await && self.desired.has_changed().is_ok_and(|is_new| !is_new);
-        let state = self.engine.containers().inspect(&self.name()).map(|container| container.state);
-        if is_alone && matches!(state, Ok(ContainerState::Exited(_))) {
-            self.restarts.record(exited_at, Instant::now());
-            self.restart().await;
+        match self.engine.containers().inspect(&self.name()).map(|container| container.state) {
+            Ok(ContainerState::Exited(_)) if is_alone => {
+                self.restarts.record(exited_at, Instant::now());
+                self.restart().await;
+            }
+            Ok(state @ ContainerState::Exited(_)) => self.report_end(&state).await,
+            // The next step looks at the container again.
+            Ok(_) | Err(_) => {}
         }
     }
 
@@ -682,7 +685,9 @@ impl TaskRunner {
             self.engine.volumes().get(name).is_ok_and(|volume| !volume.has_device()) && !self.copies.is_being_replaced(name)
         };
         let is_named_volume = |mount: &&Mount| mount.kind == MountKind::Volume && !mount.source.is_empty();
-        spec.mounts.iter().filter(is_named_volume).all(|mount| mount.local_volume().is_some_and(is_local))
+        // A directory of the host may be a network share, unless the task is tied to this node.
+        (self.task.spec.files_node.is_some() || !spec.mounts.iter().any(Mount::binds_data))
+            && spec.mounts.iter().filter(is_named_volume).all(|mount| mount.local_volume().is_some_and(is_local))
     }
 
     /// Starts the task's container again. For the leader, the task goes on.

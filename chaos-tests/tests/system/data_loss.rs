@@ -38,6 +38,7 @@ fn clean_ups_keep_volumes_and_containers_that_they_do_not_own() {
     host.ok(&["create", "--name", "standalone", "copy"]);
     host.ok(&["swarm", "leave", "--force"]);
     host.ok(&["inspect", "standalone"]);
+    assert!(host.fails(&["restore"]).contains("skep recover"));
 }
 
 #[test]

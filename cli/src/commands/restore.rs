@@ -12,6 +12,7 @@ use clap::ValueEnum as _;
 use clap::builder::NonEmptyStringValueParser;
 use skep_api_types::backup::{BackupList, RestoreRequest};
 use skep_api_types::managed_volume::RecoverRequest;
+use skep_api_types::system::Info;
 
 use self::sources::{Source, SourceKind};
 use super::backup::{BACKUPS_PATH, print_state};
@@ -60,6 +61,7 @@ pub(crate) struct RestoreArgs {
 }
 
 const FOR_BACKUPS: &str = "Options for backups";
+const RECOVER_HINT: &str = "To bring a lost cluster back from its backups, run 'skep recover TARGET' on a fresh host";
 
 /// The volumes that the command line selects.
 enum Scope {
@@ -74,7 +76,10 @@ pub(crate) async fn run(client: &Client, args: RestoreArgs) -> anyhow::Result<()
         "--as and --only need the name of a volume"
     );
     ensure!(!(args.all && args.application.is_given()), "use either --all or -p");
-    let list: BackupList = client.get(BACKUPS_PATH).await?;
+    let list: BackupList = match client.get(BACKUPS_PATH).await {
+        Err(_) if has_no_cluster(client).await => bail!("this host is in no cluster. {RECOVER_HINT}"),
+        list => list?,
+    };
     let (scope, sources) = find_sources(client, &args, &list).await?;
     if let Some(choice) = &args.from {
         return restore(client, &args, scope, &sources, choice).await;
@@ -83,7 +88,7 @@ pub(crate) async fn run(client: &Client, args: RestoreArgs) -> anyhow::Result<()
     sources::print(&sources, &args.format)?;
     print_state(&list);
     if sources.is_empty() {
-        print_note("There is no backup, no standby copy, and nothing in the trash.");
+        print_note(format!("There is no backup, no standby copy, and nothing in the trash. {RECOVER_HINT}."));
     }
     let only_lists = !args.yes && !args.all && (matches!(scope, Scope::Cluster) || !args.format.is_for_people());
     if only_lists {
@@ -104,6 +109,10 @@ pub(crate) async fn run(client: &Client, args: RestoreArgs) -> anyhow::Result<()
     // The standby copy may have been updated in the meantime.
     let (scope, sources) = find_sources(client, &args, &list).await?;
     restore(client, &args, scope, &sources, &choice).await
+}
+
+async fn has_no_cluster(client: &Client) -> bool {
+    client.get::<Info>("/info").await.is_ok_and(|info| info.swarm.local_node_state == "inactive")
 }
 
 async fn find_sources(client: &Client, args: &RestoreArgs, list: &BackupList) -> anyhow::Result<(Scope, Vec<Source>)> {

@@ -183,6 +183,8 @@ pub enum TrashReason {
     StandbyRemoved,
     /// The disk of a standby copy has returned to an earlier state.
     DiskReverted,
+    /// A copy from the trash has replaced the data.
+    Recovered,
 }
 
 impl TrashReason {
@@ -193,6 +195,7 @@ impl TrashReason {
             Self::Removed => "removed",
             Self::Restored => "replaced by a backup",
             Self::Replaced => "replaced by another copy",
+            Self::Recovered => "replaced from the trash",
             Self::StandbyRemoved => "standby copy no longer needed",
             Self::DiskReverted => "standby copy on a reverted disk",
         }

@@ -594,7 +594,8 @@ impl Task {
     /// on their restart.
     #[must_use]
     pub fn has_ended_on_purpose(&self) -> bool {
-        let has_worked = |since| self.status.timestamp.since(since) > PURPOSEFUL_RUN;
+        // Both times come from the leader's clock.
+        let has_worked = |since| self.meta.updated_at.since(since) > PURPOSEFUL_RUN;
         self.status.state == TaskState::Complete && self.running_since.is_some_and(has_worked)
     }
 

@@ -96,11 +96,13 @@ pub(super) fn switch(draft: &mut Draft<'_>, operation: &VolumeOperation) -> Resu
     let now = draft.now();
     let trash_id = TrashId::from_u128(u128::from_be_bytes(operation.batch.to_bytes()));
     for (index, Part { volume, old, new }) in operation.parts.iter().enumerate() {
+        let is_from_trash = new.and_then(|id| stored(&tables, volume)?.copy(id)).is_some_and(|new| new.trash.is_some());
         // Until a service uses a restored copy, a user without a name keeps the replica's number.
         let (slot, reason) = match &operation.request {
             Request::Restore { volumes, .. } => {
                 (volumes[index].replica.parse().ok().map(Slot::Replica), Some(TrashReason::Restored))
             }
+            Request::Promote { .. } if is_from_trash => (None, Some(TrashReason::Recovered)),
             Request::Promote { .. } => (None, Some(TrashReason::Replaced)),
             _ => (None, None),
         };

@@ -289,9 +289,12 @@ fn failovers(tables: &Tables, volume: &ManagedVolume) -> impl Iterator<Item = Pr
         let name = &volume.name;
         let part = operation.parts.first().filter(|part| part.volume == volume.name)?;
         let old = volume.copy(part.old?).filter(|old| old.state == CopyState::Outdated)?;
-        let new = volume.copy(part.new?)?;
-        let title = format!("volume {name:?} has failed over from node {} to {}", old.node_name, new.node_name);
-        let cause = format!("the standby copy lacks the writes after {}", minute(new.data_time));
+        // The new copy is gone if the volume has moved since.
+        let new = part.new.and_then(|id| volume.copy(id));
+        let target = new.map(|new| format!(" to {}", new.node_name)).unwrap_or_default();
+        let title = format!("volume {name:?} has failed over from node {}{target}", old.node_name);
+        let writes = new.map_or_else(|| "last writes".to_owned(), |new| format!("writes after {}", minute(new.data_time)));
+        let cause = format!("the standby copy lacks the {writes}");
         let mut problem = of_volume(volume, ProblemKind::Copy(old.id), title, &cause);
         problem.evidence.extend(super::directories::left_directories(tables, operation));
         Some(problem.with_remedy(format!("The old copy is kept until 'skep volume rm --outdated {name}'.")))

@@ -186,6 +186,13 @@ pub(super) fn select<'a>(tables: &'a Tables, names: &[String], id: &str) -> Resu
         }
         let latest = own.iter().max_by_key(|entry| entry.copy.data_time).copied();
         let latest = latest.ok_or_else(|| missing(format!("no copy of volume {name}")))?;
+        // The user may only be repeating the command, and would get the data that it has replaced.
+        if id.is_empty() && latest.trash.reason == TrashReason::Recovered {
+            return Err(ControlError::invalid(format!(
+                "volume {name} has already been restored from the trash. To undo that, run {}",
+                recovery_command(latest)
+            )));
+        }
         own.retain(|entry| entry.trash.state == CopyState::Current || entry.copy.id == latest.copy.id);
         for entry in own {
             if groups.iter().flatten().all(|chosen| chosen.copy.id != entry.copy.id) {

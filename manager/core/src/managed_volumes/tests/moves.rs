@@ -276,6 +276,17 @@ fn failover_waits_for_the_end_of_the_lease_and_keeps_the_old_copy() {
 }
 
 #[test]
+fn writes_that_a_failover_has_left_behind_stay_a_problem_after_a_move() {
+    let mut lab = with_standby(Some(300));
+    lab.set_state(2, NodeState::Down);
+    lab.end_leases();
+    lab.move_to(3).unwrap();
+    lab.pass(30);
+    assert_eq!(lab.slots(), [3]);
+    assert!(lab.messages().contains("has failed over from node n2"), "{}", lab.messages());
+}
+
+#[test]
 fn failover_that_loses_writes_waits_for_a_node_that_is_likely_to_return() {
     let signs: [fn(&mut World); 2] = [
         |world| world.node(2, |node| node.description.is_shutting_down = true),

@@ -46,6 +46,20 @@ fn clock_that_is_wrong_for_a_moment_does_not_empty_the_trash() {
 }
 
 #[test]
+fn repeated_restore_from_the_trash_does_not_undo_the_first() {
+    let mut lab = with_backups();
+    let good = lab.current();
+    lab.restore("").unwrap();
+    lab.pass(60);
+    lab.recover("").unwrap();
+
+    let refusal = lab.recover("").unwrap_err();
+    assert_eq!(lab.current(), good);
+    lab.recover(refusal.split("--from ").nth(1).unwrap().trim_end_matches('\'')).unwrap();
+    assert_ne!(lab.current(), good);
+}
+
+#[test]
 fn user_chooses_among_the_entries_of_two_restores() {
     let mut lab = with_backups();
     let good = lab.current();
