@@ -21,6 +21,8 @@ use serde::{Deserialize, Serialize};
 use skep_errors::with_causes;
 use skep_host_files::disk;
 use skep_host_files::mounts::unmount_below;
+use skep_host_files::removal::remove_tree;
+use skep_host_files::reserve::GuardedReader;
 pub use skep_image_spec::config::ImageConfig;
 use skep_units::Timestamp;
 
@@ -31,7 +33,7 @@ use crate::layer_store::LayerStore;
 pub use crate::oci::RootFs;
 use crate::platform::Platform;
 use crate::recipient::Recipient;
-use crate::unpack;
+use crate::unpack::{self, UnpackError};
 
 /// The time after which the cache forgets a build step that has changed no files.
 const EMPTY_STEP_AGE_MAX: std::time::Duration = std::time::Duration::from_secs(30 * 24 * 3600);
@@ -384,13 +386,13 @@ impl ImageStore {
     }
 
     /// Creates an empty directory in which the files of a new layer are prepared.
-    /// [`insert_layer`](Self::insert_layer) moves it into the store.
+    /// [`commit_layer`](Self::commit_layer) stores them.
     pub fn create_staging_dir(&self) -> io::Result<PathBuf> {
         self.layers.create_staging_dir()
     }
 
-    /// Moves an unpacked layer and its archive into the store. Safe to call concurrently for the
-    /// same layer.
+    /// Moves an archive into the store, with the directory `from` to which it was unpacked. Safe to call
+    /// concurrently for the same layer.
     pub(crate) fn insert_layer(
         &self,
         from: &Path,
@@ -581,40 +583,55 @@ impl ImageStore {
         &self.dir
     }
 
-    /// Moves the directory `dir` into the store as a new layer. Returns the digest and size of the
-    /// layer's uncompressed archive.
+    /// Stores the files in `dir` as a new layer, and deletes `dir`. Returns the digest and size of the layer's
+    /// uncompressed archive.
     pub fn commit_layer(&self, dir: &Path) -> io::Result<(Digest, u64)> {
         self.commit_layer_for(Recipient::Host, dir)
     }
 
-    /// Like [`commit_layer`](Self::commit_layer). The archive of a preview's sparse files must not fill the disk.
+    /// Like [`commit_layer`](Self::commit_layer). A preview's sparse files must not fill the disk.
     pub fn commit_layer_for(&self, recipient: Recipient, dir: &Path) -> io::Result<(Digest, u64)> {
+        self.insert_packed(recipient, |archive| {
+            let blob = pack_into(archive, dir, self.guarded_dir(recipient))?;
+            remove_tree(dir).map(|()| blob)
+        })
+    }
+
+    /// Stores a copy of the overlayfs directory `upper` as a new layer.
+    pub fn commit_layer_copy(&self, upper: &Path) -> io::Result<Digest> {
+        let committed = if upper.exists() {
+            self.insert_packed(Recipient::Host, |archive| pack_into(archive, upper, None))
+        } else {
+            // A container that was never started has no upper directory: create an empty layer.
+            self.commit_layer(&self.create_staging_dir()?)
+        };
+        committed.map(|(diff_id, _)| diff_id)
+    }
+
+    /// Stores the layer whose archive `pack` writes to the given path.
+    ///
+    /// The layer's files are unpacked from the archive, as in a pull. The packed directory must not become the layer:
+    /// it can have things that the digest does not cover, such as sockets, and all images with that digest would get them.
+    fn insert_packed(
+        &self,
+        recipient: Recipient,
+        pack: impl FnOnce(&Path) -> io::Result<LayerBlob>,
+    ) -> io::Result<(Digest, u64)> {
+        let dir = self.create_staging_dir()?;
         let archive = dir.with_extension("archive");
-        let result = pack_into(&archive, dir, self.guarded_dir(recipient)).and_then(|blob| {
-            self.insert_layer(dir, &archive, &blob, &blob.digest)?;
+        let result = pack(&archive).and_then(|blob| {
+            let reader = GuardedReader { inner: fs::File::open(&archive)?, dir: self.guarded_dir(recipient) };
+            unpack::unpack(reader, &dir, &blob.digest).map_err(|error| match error {
+                UnpackError::Io(_, cause) => cause,
+                mismatch @ UnpackError::Digest { .. } => io::Error::other(mismatch),
+            })?;
+            self.insert_layer(&dir, &archive, &blob, &blob.digest)?;
             Ok((blob.digest, blob.size_bytes))
         });
         if result.is_err() {
             // Ignore cleanup errors, so that the caller sees the original error.
             let _ = fs::remove_file(&archive);
-        }
-        result
-    }
-
-    /// Stores a copy of the overlayfs directory `upper` as a new layer.
-    pub fn commit_layer_copy(&self, upper: &Path) -> io::Result<Digest> {
-        let dir = self.create_staging_dir()?;
-        let archive = dir.with_extension("archive");
-        // A container that was never started has no upper directory: create an empty layer.
-        let result = pack_into(&archive, if upper.exists() { upper } else { &dir }, None).and_then(|blob| {
-            unpack::unpack(fs::File::open(&archive)?, &dir, &blob.digest).map_err(io::Error::other)?;
-            self.insert_layer(&dir, &archive, &blob, &blob.digest)?;
-            Ok(blob.digest)
-        });
-        if result.is_err() {
-            // Ignore cleanup errors, so that the caller sees the original error.
-            let _ = fs::remove_file(&archive);
-            let _ = skep_host_files::removal::remove_tree(&dir);
+            let _ = remove_tree(&dir);
         }
         result
     }

@@ -76,8 +76,8 @@ impl Drop for MountedLayers {
     }
 }
 
-/// Moves the changed files of a root file system into the store as a new layer. Before that, calls
-/// `clean_up` with the directory of changed files.
+/// Stores the changed files of a root file system as a new layer, and deletes them. Before that,
+/// calls `clean_up` with the directory of changed files.
 pub(super) fn commit_changes(
     store: &ImageStore,
     recipient: Recipient,

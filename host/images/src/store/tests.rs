@@ -87,3 +87,17 @@ fn tag_stays_with_its_image_if_moving_it_fails() {
     assert!(store.tag(&new.id, old.tags.first().unwrap().clone()).is_err());
     assert_eq!(store.find("app"), Some(old));
 }
+
+#[test]
+fn layer_has_nothing_that_its_digest_does_not_cover() {
+    let top = tempfile::tempdir().unwrap();
+    let store = ImageStore::open(top.path());
+    let dir = store.create_staging_dir().unwrap();
+    std::os::unix::net::UnixListener::bind(dir.join("app")).unwrap();
+    let (planted, _) = store.commit_layer_for(Recipient::Deployer, &dir).unwrap();
+
+    let (empty, _) = store.commit_layer(&store.create_staging_dir().unwrap()).unwrap();
+    assert_eq!(planted, empty, "an archive has no sockets");
+    assert_eq!(fs::read_dir(store.layer_dir(&empty)).unwrap().count(), 0);
+    assert_eq!(fs::read_dir(top.path().join("incoming")).unwrap().count(), 0);
+}

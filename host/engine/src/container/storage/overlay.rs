@@ -17,6 +17,10 @@ use crate::container::rootfs::{ContainerDirs, is_mount_point};
 /// The maximum length of the mount options, which must fit into one memory page.
 const OPTIONS_LEN_MAX: usize = 4095;
 
+/// The mount options with which the upper directory has the whole content of each changed file and renamed directory.
+/// By default, some kernels only store a reference to a lower layer there, which the archive of a layer cannot have.
+const COMPLETE_UPPER: &str = "redirect_dir=nofollow,metacopy=off";
+
 #[derive(Debug)]
 pub(crate) struct Overlay2;
 
@@ -46,7 +50,7 @@ impl StorageBackend for Overlay2 {
         let links = dirs.data.join("layers");
         let lower = join(&link_all(&links, &layers)?);
         let [upper, work] = [&upper, &work].map(|dir| dir.file_name().unwrap_or_default().display());
-        let options = format!("lowerdir={lower},upperdir=../{upper},workdir=../{work}");
+        let options = format!("lowerdir={lower},upperdir=../{upper},workdir=../{work},{COMPLETE_UPPER}");
         if options.len() > OPTIONS_LEN_MAX {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
@@ -80,7 +84,7 @@ pub(super) fn check_support(dir: &Path) -> io::Result<()> {
             fs::create_dir_all(path(name))?;
         }
         let [lower, upper, work] = ["lower", "upper", "work"].map(|name| path(name).display().to_string());
-        let options = format!("lowerdir={lower},upperdir={upper},workdir={work}");
+        let options = format!("lowerdir={lower},upperdir={upper},workdir={work},{COMPLETE_UPPER}");
         mount(Some("overlay"), &path("root"), Some("overlay"), MsFlags::empty(), Some(options.as_str()))?;
         // Test setting an extended attribute: mounting overlayfs also succeeds on file systems that
         // lack the attributes it needs.
