@@ -8,13 +8,14 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared, WeakShared};
 use skep_engine::Engine;
-use skep_images::credentials::Credentials;
+use skep_images::credentials::{Credentials, RegistryAccess};
 use skep_images::sharing::{ImagePeer, PeerPull};
 use skep_images::store::ImageConfig;
 use skep_images::{Platform, Recipient};
+use skep_model::budget::Budget;
 use skep_model::container::ContainerSpec;
 use skep_model::registry_login::RegistryLogin;
-use skep_model::{Owner, SecretBytes, Task, with_causes};
+use skep_model::{AddressRules, Owner, SecretBytes, Task, with_causes};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -41,23 +42,34 @@ pub(crate) struct ImagePuller {
 }
 
 /// The credentials for one image, and the party that gets it.
-#[derive(Clone, Default, PartialEq)]
+#[derive(Clone, PartialEq)]
 pub(crate) struct ImageAccess {
     /// The credentials in the service's spec.
     pub(crate) registry_auth: SecretBytes,
     pub(crate) login: Option<RegistryLogin>,
     pub(crate) recipient: Recipient,
+    pub(crate) rules: AddressRules,
 }
 
 impl ImageAccess {
+    /// Returns the access of an application, without credentials. Only a preview has a budget.
+    pub(crate) fn of_application(budget: Option<&Budget>) -> Self {
+        let rules = budget.map_or(AddressRules::NoMetadata, Budget::address_rules);
+        Self { registry_auth: SecretBytes::default(), login: None, recipient: Recipient::Application, rules }
+    }
+
     pub(crate) fn of_task(task: &Task, image: &str) -> Self {
         let recipient = match task.owner {
             Owner::Cluster => Recipient::Host,
             Owner::Application(_) if task.budget.is_some() && image.contains('@') => Recipient::Preview,
             Owner::Application(_) => Recipient::Application,
         };
+        let rules = match task.owner {
+            Owner::Cluster => AddressRules::Any,
+            Owner::Application(_) => Self::of_application(task.budget.as_deref()).rules,
+        };
         let login = task.registry_logins.iter().find(|login| login.covers(image)).cloned();
-        Self { registry_auth: credentials_for(image, &task.spec.container), login, recipient }
+        Self { registry_auth: credentials_for(image, &task.spec.container), login, recipient, rules }
     }
 }
 
@@ -138,10 +150,11 @@ async fn pull(
     peers: Arc<dyn ImagePeerFinder>,
     engine: Arc<Engine>,
     name: String,
-    ImageAccess { registry_auth, login, recipient }: ImageAccess,
+    ImageAccess { registry_auth, login, recipient, rules }: ImageAccess,
 ) -> Result<Arc<ImageConfig>, String> {
-    let own = Credentials::from_header(registry_auth.expose()).map_err(|error| error.to_string())?;
-    let credentials = || engine.images().choose_credentials(&name, own.clone(), login.as_ref());
+    let credentials = Credentials::from_header(registry_auth.expose()).map_err(|error| error.to_string())?;
+    let own = RegistryAccess { credentials, rules };
+    let access = || engine.images().choose_access(&name, own.clone(), login.as_ref());
     let mut reason = String::new();
     if name.contains('@') {
         let peers = peers.find(&name).await;
@@ -149,7 +162,7 @@ async fn pull(
         let on_progress = |received, total| progress.send_modify(|now| *now = (received, total));
         let has_better_source = async {
             wait_until_slow(watched).await;
-            engine.images().resolve_in_registry(&name, &credentials().await).await.is_ok()
+            engine.images().resolve_in_registry(&name, &access().await).await.is_ok()
         };
         let from_peers = PeerPull { image: &name, peers: &peers, on_progress: &on_progress, recipient };
         reason = tokio::select! {
@@ -165,7 +178,7 @@ async fn pull(
     }
     // Nothing reads the progress of this pull, so its progress messages are discarded.
     let (progress, _) = mpsc::channel(1);
-    match engine.images().pull(recipient, &name, None, &credentials().await, &progress).await {
+    match engine.images().pull(recipient, &name, None, &access().await, &progress).await {
         Ok(image) => Ok(Arc::new(image.config)),
         Err(error) if reason.is_empty() => Err(with_causes(&error)),
         Err(error) => Err(format!("{}; {reason}", with_causes(&error))),
@@ -207,6 +220,19 @@ mod tests {
             let container = ContainerSpec { image: own.into(), registry_auth, ..ContainerSpec::default() };
             assert_eq!(credentials_for(mounted, &container) == container.registry_auth, want, "{own} mounts {mounted}");
         }
+    }
+
+    #[test]
+    fn node_pulls_for_a_preview_with_the_rules_of_its_containers() {
+        let task = Task {
+            owner: Owner::Application(skep_model::ApplicationId::from_u128(1)),
+            budget: Some(Box::default()),
+            ..skep_model::fixtures::task(1, 1, 1)
+        };
+        let reaches_loopback =
+            |task: &Task| ImageAccess::of_task(task, "app").rules.check([127, 0, 0, 1].into()).is_ok();
+        assert!(!reaches_loopback(&task));
+        assert!(reaches_loopback(&Task { budget: None, ..task }));
     }
 
     #[test]

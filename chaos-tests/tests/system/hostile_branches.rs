@@ -55,12 +55,13 @@ fn branch_sees_and_reaches_nothing_of_production_and_is_stopped_at_its_limits() 
     for (step, refusal) in [
         (format!("RUN {fetch}"), "Connection refused"),
         (format!("COPY --from=shop-web@{digest} /who /"), "cannot pull"),
+        ("COPY --from=127.0.0.1:1/any /who /".to_owned(), "127.0.0.1 is a private address"),
     ] {
         shop.write("Dockerfile", &format!("FROM busybox\n{step}\n"));
         shop.fails("./ci preview up a", refusal);
     }
     shop.write("other.yaml", &format!("services: {{web: {{image: '10.77.0.1:1/any@{digest}'}}}}"));
-    shop.fails("./ci preview up a -f other.yaml", "cannot pull");
+    shop.fails("./ci preview up a -f other.yaml", "10.77.0.1 is a private address");
 
     shop.write("spy", SPY);
     shop.write("Dockerfile", "FROM busybox\nCOPY --chmod=755 spy /cgi-bin/\nRUN printf 'BRANCH\\033[2J\\n' >/who\n");

@@ -15,6 +15,7 @@ use skep_dockerfile::words;
 use skep_engine::{MountedLayers, resolve_user};
 use skep_host_files::root::{self, clean};
 use skep_images::builtin::is_builtin;
+use skep_images::credentials::RegistryAccess;
 use skep_images::digest::Digest;
 use skep_images::store::{ConfigBlob, HistoryEntry, Image};
 use skep_images::{Platform, normalize};
@@ -166,11 +167,11 @@ impl StageBuilder {
                 let full = normalize(name).unwrap_or_default();
                 let registry = full.split('/').next().unwrap_or_default();
                 let credentials = self.plan.options.client.credentials(registry).await;
+                let access = RegistryAccess { credentials, rules: self.plan.rights.address_rules() };
                 let (progress, mut messages) = mpsc::channel(64);
                 let drain = async { while messages.recv().await.is_some() {} };
                 let pulled = async {
-                    let pulled =
-                        self.plan.engine.images().pull(recipient, name, platform, &credentials, &progress).await;
+                    let pulled = self.plan.engine.images().pull(recipient, name, platform, &access, &progress).await;
                     drop(progress);
                     pulled
                 };

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use skep_engine::NetworkMode;
 use skep_images::Recipient;
+use skep_model::AddressRules;
 use skep_model::budget::Budget;
 
 use crate::options::BuildOptions;
@@ -70,6 +71,14 @@ impl BuildRights {
             Self::Root(_) => Recipient::Host,
             Self::Confined(ConfinedClient { budget: None, .. }) => Recipient::Deployer,
             Self::Confined(_) => Recipient::Preview,
+        }
+    }
+
+    /// Returns the addresses from which the build may pull images. Its steps have the same rules.
+    pub(super) fn address_rules(&self) -> AddressRules {
+        match self {
+            Self::Root(_) => AddressRules::Any,
+            Self::Confined(client) => client.budget.as_ref().map_or(AddressRules::NoMetadata, Budget::address_rules),
         }
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use skep_builder::{BuildRecord, BuildSession as _, store_cache};
 use skep_buildkit_protocol::{CacheOptionsEntry, SolveRequest};
 use skep_engine::Engine;
+use skep_images::credentials::RegistryAccess;
 use skep_model::with_causes;
 use tokio::sync::mpsc;
 use tonic::Status;
@@ -51,11 +52,10 @@ impl CacheSettings {
         let mut found = Vec::new();
         for name in &self.from {
             let step = progress.begin(&format!("importing cache manifest from {name}"));
-            let credentials = session.credentials(&registry_of(name)).await;
+            let access = RegistryAccess::unrestricted(session.credentials(&registry_of(name)).await);
             // Discard per-layer pull progress, which is not shown to clients.
             let (layer_progress, _) = mpsc::channel(1);
-            let pulled =
-                engine.images().pull(skep_images::Recipient::Host, name, None, &credentials, &layer_progress).await;
+            let pulled = engine.images().pull(skep_images::Recipient::Host, name, None, &access, &layer_progress).await;
             progress.finish(step, pulled.as_ref().err().map(|error| with_causes(error)).as_deref());
             found.extend(pulled.ok().map(|_| name.clone()));
         }

@@ -1,10 +1,11 @@
-//! The credentials for registries.
+//! The credentials for registries, and the other rights of a request.
 
 use base64::alphabet::URL_SAFE;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use base64::{DecodeError, Engine as _};
 use serde::Deserialize;
 use serde_json::{Map, Value};
+use skep_ip::AddressRules;
 use skep_secret_bytes::SecretBytes;
 
 /// URL-safe base64 with optional padding, because some clients omit it.
@@ -12,6 +13,27 @@ const ANY_PADDING: GeneralPurpose = GeneralPurpose::new(
     &URL_SAFE,
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
+
+/// The rights with which this host asks a registry for somebody.
+#[derive(Clone, Debug)]
+pub struct RegistryAccess {
+    pub credentials: Credentials,
+    /// The addresses that the registry, its token server and the targets of their redirects may have.
+    pub rules: AddressRules,
+}
+
+impl RegistryAccess {
+    #[must_use]
+    pub const fn anonymous(rules: AddressRules) -> Self {
+        Self { credentials: Credentials::Anonymous, rules }
+    }
+
+    /// Returns the rights of an admin, whose registry may have any address.
+    #[must_use]
+    pub const fn unrestricted(credentials: Credentials) -> Self {
+        Self { credentials, rules: AddressRules::Any }
+    }
+}
 
 /// The credentials for a registry.
 #[derive(Clone, Debug, Default)]

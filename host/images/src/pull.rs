@@ -13,7 +13,7 @@ use futures::TryStreamExt as _;
 use oci_spec::distribution::Reference;
 use tokio::sync::mpsc;
 
-use crate::credentials::Credentials;
+use crate::credentials::RegistryAccess;
 use crate::digest::Digest;
 use crate::download::{Download, DownloadError, UNKNOWN_LEN_MAX};
 use crate::incoming::IncomingLayer;
@@ -114,7 +114,7 @@ impl ImageTransfer {
     async fn try_registries<T, F: Future<Output = Result<T, PullError>>>(
         &self,
         image: &str,
-        credentials: &Credentials,
+        access: &RegistryAccess,
         request: impl Fn(RegistryClient) -> F,
     ) -> Result<T, PullError> {
         let reference = parse(image)?;
@@ -123,8 +123,7 @@ impl ImageTransfer {
         let mut mirrors = mirrors.iter();
         loop {
             let mirror = mirrors.next().map(String::as_str);
-            let result = match RegistryClient::connect(&config, &reference, mirror, TokenScope::Pull, credentials).await
-            {
+            let result = match RegistryClient::connect(&config, &reference, mirror, TokenScope::Pull, access).await {
                 Ok(client) => request(client).await,
                 Err(error) => Err(PullError::from_lookup(image, &error)),
             };
@@ -138,8 +137,8 @@ impl ImageTransfer {
     }
 
     /// Returns the manifest or index that `image` refers to, without pulling the image.
-    pub async fn resolve(&self, image: &str, credentials: &Credentials) -> Result<ResolvedImage, PullError> {
-        self.try_registries(image, credentials, |client| async move {
+    pub async fn resolve(&self, image: &str, access: &RegistryAccess) -> Result<ResolvedImage, PullError> {
+        self.try_registries(image, access, |client| async move {
             let FetchedManifest { manifest, raw, client } = fetch_manifest(image, client).await?;
             let platform = match &manifest.content {
                 ManifestContent::Index(_) => None,
@@ -153,8 +152,8 @@ impl ImageTransfer {
     }
 
     /// Takes the steps of a pull up to the download of the first blob, which often comes from another server. Stores nothing.
-    pub async fn try_pull(&self, image: &str, credentials: &Credentials) -> Result<(), PullError> {
-        self.try_registries(image, credentials, |client| async move {
+    pub async fn try_pull(&self, image: &str, access: &RegistryAccess) -> Result<(), PullError> {
+        self.try_registries(image, access, |client| async move {
             let fetched = fetch_manifest(image, client).await?;
             let SelectedVariant { manifest, .. } = fetched.select(image, None).await?;
             fetch_config(image, &fetched.client, &manifest.config).await.map(drop)
@@ -163,8 +162,8 @@ impl ImageTransfer {
     }
 
     /// Returns all tags of a repository, from the first mirror or registry that has it.
-    pub async fn tags(&self, name: &str, credentials: &Credentials) -> Result<Vec<String>, PullError> {
-        self.try_registries(name, credentials, |client| async move {
+    pub async fn tags(&self, name: &str, access: &RegistryAccess) -> Result<Vec<String>, PullError> {
+        self.try_registries(name, access, |client| async move {
             client.tags().await.map_err(|error| PullError::from_lookup(name, &error))
         })
         .await
@@ -176,11 +175,10 @@ impl ImageTransfer {
         recipient: Recipient,
         image: &str,
         platform: Option<&Platform>,
-        credentials: &Credentials,
+        access: &RegistryAccess,
         progress: &mpsc::Sender<PullProgress>,
     ) -> Result<Image, PullError> {
-        self.try_registries(image, credentials, |client| self.pull_from(client, recipient, image, platform, progress))
-            .await
+        self.try_registries(image, access, |client| self.pull_from(client, recipient, image, platform, progress)).await
     }
 
     /// Pulls `image` from one registry or mirror. Skips layers that are already stored.

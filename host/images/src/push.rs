@@ -17,7 +17,7 @@ use sha2::{Digest as _, Sha256};
 use skep_errors::with_causes;
 use tokio::sync::mpsc;
 
-use crate::credentials::Credentials;
+use crate::credentials::{Credentials, RegistryAccess};
 use crate::digest::Digest;
 use crate::layer::{self, HashingWriter, LayerBlob};
 use crate::manifest::OciDocument;
@@ -53,8 +53,9 @@ impl ImageTransfer {
         let reference = skep_image_spec::name::parse(name).ok_or_else(|| PullError::Name(name.to_owned()))?;
         let disk = |cause| PullError::Disk { image: name.to_owned(), cause };
         let failed = |reason| PullError::Push { image: name.to_owned(), reason };
+        let access = RegistryAccess::unrestricted(credentials.clone());
         let client =
-            RegistryClient::connect(&self.config.load_full(), &reference, None, TokenScope::Push, credentials).await;
+            RegistryClient::connect(&self.config.load_full(), &reference, None, TokenScope::Push, &access).await;
         let client = client.map_err(|error| failed(with_causes(&error)))?;
         let tag = reference.tag().unwrap_or("latest").to_owned();
         let push = RepositoryPush { transfer: self, store, client, reference };
@@ -98,8 +99,9 @@ impl ImageTransfer {
             };
             PullError::Login { registry: host.to_owned(), reason }
         };
+        let access = RegistryAccess::unrestricted(credentials.clone());
         let client =
-            RegistryClient::connect(&self.config.load_full(), &reference, None, TokenScope::Login, credentials).await;
+            RegistryClient::connect(&self.config.load_full(), &reference, None, TokenScope::Login, &access).await;
         client.map_err(failed)?.check_credentials().await.map_err(failed)
     }
 }

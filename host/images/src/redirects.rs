@@ -13,11 +13,19 @@ const REDIRECTS_MAX: usize = 10;
 /// The `Authorization` header is dropped at the first redirect to another scheme, host or port. The
 /// body of a `POST` may be a refresh token, and is never sent there. A redirect that is not followed
 /// is returned as the response.
-pub async fn execute(client: &Client, mut request: Request) -> reqwest::Result<Response> {
+pub async fn execute(client: &Client, request: Request) -> reqwest::Result<Response> {
+    follow(request, |request| client.execute(request)).await
+}
+
+/// Like [`execute`], and calls `send` for each single request.
+pub(crate) async fn follow<E, F: Future<Output = Result<Response, E>>>(
+    mut request: Request,
+    send: impl Fn(Request) -> F,
+) -> Result<Response, E> {
     for _ in 0..REDIRECTS_MAX {
         // A request with a streamed body cannot be repeated.
         let copy = request.try_clone();
-        let response = client.execute(request).await?;
+        let response = send(request).await?;
         let location = response.headers().get(LOCATION).and_then(|location| location.to_str().ok());
         let target = location.and_then(|location| response.url().join(location).ok());
         match copy.zip(target).and_then(|(copy, target)| redirected(copy, response.status(), target)) {
@@ -25,7 +33,7 @@ pub async fn execute(client: &Client, mut request: Request) -> reqwest::Result<R
             None => return Ok(response),
         }
     }
-    client.execute(request).await
+    send(request).await
 }
 
 /// Returns the request that follows a response with `status` and the location `target`, if any.

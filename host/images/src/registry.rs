@@ -9,6 +9,7 @@ pub(crate) mod config;
 mod error;
 mod manifest_cache;
 mod response;
+mod restricted;
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,13 +25,14 @@ use oci_spec::distribution::Reference;
 use reqwest::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, LINK, LOCATION, RANGE};
 use reqwest::{Body, Method, RequestBuilder, Response, StatusCode, Url};
 use response::{header, read_body, require_success};
+use restricted::RestrictedClient;
 use serde::Deserialize;
 use skep_http_client::CONNECT_TIMEOUT;
+use skep_ip::AddressRules;
 use tokio_util::io::ReaderStream;
 
-use crate::credentials::Credentials;
+use crate::credentials::{Credentials, RegistryAccess};
 use crate::digest::Digest;
-use crate::redirects;
 
 /// The time within which a registry must start to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -61,7 +63,7 @@ pub(crate) enum TokenScope {
 
 /// A client for one repository of a registry.
 pub(crate) struct RegistryClient {
-    http: reqwest::Client,
+    http: RestrictedClient,
     /// The root of the API, such as `https://registry.example/v2/`.
     root: Url,
     repository: String,
@@ -80,14 +82,15 @@ impl RegistryClient {
     /// Creates a client for the repository of `reference`. Connects to the URL `mirror` if it is
     /// set, and otherwise to the registry named in `reference`.
     ///
-    /// Falls back to HTTP if the registry is configured as insecure and has no TLS. `credentials`
-    /// belong to the registry, so a mirror never receives them.
+    /// Falls back to HTTP if the registry is configured as insecure and has no TLS. The credentials
+    /// belong to the registry, so a mirror never receives them. The address rules do not apply to a
+    /// mirror either, because an admin has chosen it.
     pub(crate) async fn connect(
         config: &RegistryConfig,
         reference: &Reference,
         mirror: Option<&str>,
-        access: TokenScope,
-        credentials: &Credentials,
+        scope: TokenScope,
+        access: &RegistryAccess,
     ) -> Result<Self, RegistryError> {
         let root_of = |base: &str| {
             Url::parse(&format!("{}/v2/", base.trim_end_matches('/')))
@@ -96,18 +99,24 @@ impl RegistryClient {
         let address = if reference.registry() == "docker.io" { "registry-1.docker.io" } else { reference.registry() };
         let mut root = root_of(mirror.unwrap_or(&format!("https://{address}")))?;
         let host = if mirror.is_some() { root.authority() } else { reference.registry() };
-        let http = client_builder(config, host)?.build()?;
+        let RegistryAccess { credentials, rules } = match mirror {
+            Some(_) => RegistryAccess::anonymous(AddressRules::Any),
+            None => access.clone(),
+        };
+        let http = RestrictedClient::new(client_builder(config, host)?, rules)?;
         let requires_tls = !config.is_insecure(host);
-        let credentials = if mirror.is_some() { Credentials::Anonymous } else { credentials.clone() };
-        if mirror.is_none() && !requires_tls && http.get(root.clone()).timeout(CONNECT_TIMEOUT).send().await.is_err() {
-            root = root_of(&format!("http://{address}"))?;
+        if mirror.is_none() && !requires_tls {
+            let probe = http.request(Method::GET, root.clone()).timeout(CONNECT_TIMEOUT).build()?;
+            if http.execute_once(probe).await.is_err() {
+                root = root_of(&format!("http://{address}"))?;
+            }
         }
         let repository = reference.repository().to_owned();
         Ok(Self {
             http,
             root,
             repository,
-            access,
+            access: scope,
             credentials,
             requires_tls,
             authorization: ArcSwapOption::empty(),
@@ -318,7 +327,7 @@ impl RegistryClient {
     async fn execute(&self, request: RequestBuilder) -> Result<Response, RegistryError> {
         let request = request.build()?;
         let timeout = request.timeout().copied().unwrap_or(RESPONSE_TIMEOUT);
-        let response = tokio::time::timeout(timeout, redirects::execute(&self.http, request)).await;
+        let response = tokio::time::timeout(timeout, self.http.execute(request)).await;
         let response = response.map_err(|_| RegistryError::Timeout(timeout))??;
         self.has_responded.store(true, Ordering::Relaxed);
         Ok(response)

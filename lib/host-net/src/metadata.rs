@@ -1,27 +1,13 @@
 //! The nftables chain that rejects connections to link-local addresses, and to the other addresses of
 //! metadata services. Such a service gives out the credentials of a cloud's machine.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use skep_ip::address_rules::METADATA;
 
 use crate::nftables::{Expression, Family, Field, TCP, Table, UDP, Value};
 
 /// The name of the chain. Callers choose the packets that jump to it.
 pub const CHAIN: &str = "reject_metadata";
 const DNS_PORT: u16 = 53;
-
-/// The first address and the prefix length of each subnet.
-const SUBNETS: [(IpAddr, u8); 5] = [
-    // Link-local addresses (RFC 3927), which most clouds use.
-    (IpAddr::V4(Ipv4Addr::new(169, 254, 0, 0)), 16),
-    // Alibaba Cloud.
-    (IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)), 32),
-    // Azure's WireServer.
-    (IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)), 32),
-    // AWS, including `fd00:ec2::254`.
-    (IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0)), 64),
-    // Google Cloud.
-    (IpAddr::V6(Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254)), 128),
-];
 
 /// Adds [`CHAIN`] to a table.
 pub fn add_chain(table: &mut Table) {
@@ -40,7 +26,7 @@ pub fn add_chain(table: &mut Table) {
     }
 
     // An answer lets the SDKs of clouds give up at once.
-    for (address, prefix_len) in SUBNETS {
+    for (address, prefix_len) in METADATA {
         if address.is_ipv6() == (table.family == Family::V6) {
             let destination = Is(Field::Destination, Value::Subnet(address, prefix_len));
             rules.push(vec![destination.clone(), ResetTcpConnection]);

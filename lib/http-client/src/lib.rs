@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use reqwest::redirect::Policy;
-use reqwest::{ClientBuilder, Proxy};
+use reqwest::{ClientBuilder, Proxy, Url};
 
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The hosts that never use a proxy, which would connect to its own host instead of this one.
@@ -22,6 +22,19 @@ pub fn builder() -> ClientBuilder {
         .user_agent(concat!("skep/", env!("CARGO_PKG_VERSION")))
         .connect_timeout(CONNECT_TIMEOUT)
         .redirect(Policy::none())
+}
+
+/// Returns the hosts of the proxies that a client from [`builder`] may connect to.
+#[must_use]
+pub fn proxy_hosts() -> Vec<String> {
+    let names = ["http_proxy", "https_proxy", "all_proxy"].into_iter();
+    let urls =
+        names.flat_map(|name| [name.to_owned(), name.to_uppercase()]).filter_map(|name| std::env::var(name).ok());
+    let host = |url: String| {
+        let url = if url.contains("://") { url } else { format!("http://{url}") };
+        Some(Url::parse(&url).ok()?.host_str()?.to_lowercase())
+    };
+    urls.filter_map(host).collect()
 }
 
 /// The HTTP proxies between this host and other servers, as URLs.

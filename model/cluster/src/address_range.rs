@@ -30,12 +30,7 @@ impl AddressRange {
     /// Returns whether the range contains an address. `::ffff:a.b.c.d` counts as an IPv4 address.
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
-        let (differences, bits) = match (self.base, address.to_canonical()) {
-            (IpAddr::V4(base), IpAddr::V4(address)) => (u128::from(base.to_bits() ^ address.to_bits()), 32_u32),
-            (IpAddr::V6(base), IpAddr::V6(address)) => (base.to_bits() ^ address.to_bits(), 128),
-            (IpAddr::V4(_), IpAddr::V6(_)) | (IpAddr::V6(_), IpAddr::V4(_)) => return false,
-        };
-        differences.checked_shr(bits.saturating_sub(self.prefix_len.into())).unwrap_or(0) == 0
+        skep_ip::address_rules::contains((self.base, self.prefix_len), address.to_canonical())
     }
 
     /// Returns whether the range contains all addresses of `other`.

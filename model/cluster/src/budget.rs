@@ -5,9 +5,9 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Extensible;
 use crate::route::AddressRange;
 use crate::units::ByteSize;
+use crate::{AddressRules, Extensible};
 
 /// The disk space that a group of containers may use, and the addresses that they reach.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
@@ -24,6 +24,13 @@ pub struct Budget {
 }
 
 impl Budget {
+    /// Returns the rules for what a daemon fetches for the preview. Its containers have the same rules.
+    #[must_use]
+    pub fn address_rules(&self) -> AddressRules {
+        let allowed = self.allowed.iter().map(AddressRange::subnet).collect();
+        AddressRules::Internet { blocked: self.blocked.clone(), allowed }
+    }
+
     /// Returns whether a container with this budget can stay when `current` is in force.
     #[must_use]
     pub fn satisfies(&self, current: &Self) -> bool {

@@ -165,6 +165,9 @@ pub struct NeededImage {
     pub registry_auth: SecretBytes,
     #[added]
     pub login: Option<crate::registry_login::RegistryLogin>,
+    /// Present if the image is for a preview.
+    #[added]
+    pub budget: Option<crate::budget::Budget>,
 }
 
 /// A command that runs in the container of a task on the same node.

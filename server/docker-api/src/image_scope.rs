@@ -15,15 +15,15 @@ use skep_http::caller::{Caller, Identity};
 use skep_http::{ApiError, DaemonState};
 use skep_image_spec::name::{familiar, is_builtin, name_with_digest, normalize, parse, repository, with_default_tag};
 use skep_images::Recipient;
-use skep_images::credentials::Credentials;
+use skep_images::credentials::{Credentials, RegistryAccess};
 use skep_images::pull_error::PullError;
-use skep_manager_core::access::{self, owned_images, registry_logins};
+use skep_manager_core::access::{self, owned_images, preview_limits, registry_logins};
 use skep_manager_core::control::Command;
 use skep_model::container::MountKind;
 use skep_model::owned_image::{ImageOrigin, OwnedImage};
 use skep_model::preview::application_name;
 use skep_model::user::{Principal, Role};
-use skep_model::{Application, ClusterVersion, Owner, ServiceSpec, Timestamp, User, with_causes};
+use skep_model::{AddressRules, Application, ClusterVersion, Owner, ServiceSpec, Timestamp, User, with_causes};
 use skep_raft_store::Tables;
 
 /// The images that one request may use. As an argument of a handler, it is for the application in [`APPLICATION_HEADER`].
@@ -197,10 +197,23 @@ impl ImageScope {
         }
     }
 
-    /// Returns the caller's own credentials for an image, or the cluster's.
-    pub(crate) async fn credentials(&self, image: &str, own: Credentials) -> Credentials {
+    /// Returns the rights for the registry of an image, with the caller's own credentials or the cluster's.
+    pub(crate) async fn registry_access(&self, image: &str, own: Credentials) -> RegistryAccess {
         let login = self.owner().and_then(|owner| registry_logins::for_image(&self.tables, owner, image));
-        self.images().choose_credentials(image, own, login.as_ref()).await
+        let own = RegistryAccess { credentials: own, rules: self.address_rules() };
+        self.images().choose_access(image, own, login.as_ref()).await
+    }
+
+    fn address_rules(&self) -> AddressRules {
+        // The request of such a user need not be for any application.
+        let only_has_previews = self.deployer.as_ref().is_some_and(|user| user.spec.previews_only);
+        match self.recipient {
+            Recipient::Host => AddressRules::Any,
+            Recipient::Application | Recipient::Deployer if !only_has_previews => AddressRules::NoMetadata,
+            Recipient::Application | Recipient::Deployer | Recipient::Preview => {
+                preview_limits::address_rules(&self.tables, self.application().ok())
+            }
+        }
     }
 
     /// Records an image that the caller has built or loaded. `pinned` has a digest, and may have a tag.
@@ -258,14 +271,13 @@ impl ImageScope {
     }
 
     async fn pull(&self, name: &str, own: Credentials) -> Result<OwnedImage, ApiError> {
-        let credentials = self.credentials(name, own).await;
+        let access = self.registry_access(name, own).await;
         let (progress, _) = tokio::sync::mpsc::channel(1);
-        let mut pulled = self.images().pull(self.recipient, name, None, &credentials, &progress).await;
+        let mut pulled = self.images().pull(self.recipient, name, None, &access, &progress).await;
         // Other nodes may be able to run it. Any variant shows that the registry has the content.
         if let Err(EngineError::Pull(PullError::Platform { .. })) = pulled {
-            let resolved = self.images().resolve_in_registry(name, &credentials).await?;
-            pulled =
-                self.images().pull(self.recipient, name, resolved.platforms.first(), &credentials, &progress).await;
+            let resolved = self.images().resolve_in_registry(name, &access).await?;
+            pulled = self.images().pull(self.recipient, name, resolved.platforms.first(), &access, &progress).await;
         }
         let image =
             pulled.map_err(|error| explain_pull_error(&error, self.recipient).unwrap_or_else(|| error.into()))?;

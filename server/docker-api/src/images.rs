@@ -318,7 +318,7 @@ pub(super) async fn post(
         "distribute" => distribute::run(&state, name).await,
         "push" => {
             let credentials = match credentials(&headers) {
-                Credentials::Anonymous => scope.credentials(name, Credentials::Anonymous).await,
+                Credentials::Anonymous => scope.registry_access(name, Credentials::Anonymous).await.credentials,
                 own => own,
             };
             push(&state, name, &query.tag, parse_platform_json(query.platform.as_ref())?, credentials)
@@ -450,8 +450,8 @@ pub(super) async fn create(state: State, scope: ImageScope, request: Request) ->
         scope.application()?;
     }
     let own = credentials(request.headers());
-    let credentials = scope.credentials(&name, own).await;
-    pull::run(&state, scope, name, platform, credentials).await
+    let access = scope.registry_access(&name, own).await;
+    pull::run(&state, scope, name, platform, access).await
 }
 
 async fn import(
@@ -612,11 +612,11 @@ async fn resolve(
     if let Some(local) = local.filter(|_| prefers_local || name.contains('@') && scope.is_confined()) {
         return Ok((images.resolve_locally(&local).await?, is_unpublished.then(|| unpublished_warning(name))));
     }
-    let credentials = scope.credentials(name, own).await;
+    let access = scope.registry_access(name, own).await;
     if scope.is_confined() {
-        return Ok((images.resolve_in_registry(name, &credentials).await?, None));
+        return Ok((images.resolve_in_registry(name, &access).await?, None));
     }
-    let (resolved, failure) = images.resolve(name, &credentials).await?;
+    let (resolved, failure) = images.resolve(name, &access).await?;
     Ok((resolved, failure.map(|reason| format!("using the local image {name}: {reason}"))))
 }
 

@@ -13,6 +13,7 @@ use skep_engine::Engine;
 use skep_images::sharing::directory;
 use skep_manager::Manager;
 use skep_manager::recovery::{ClusterSettings, backed_up_objects};
+use skep_manager_core::access::owned_images;
 use skep_manager_core::nodes::images::service_images;
 use skep_manager_core::{managed_volumes, routes};
 use skep_model::backup::History;
@@ -169,7 +170,8 @@ impl Exporter {
         let is_routed = routes::all(tables).any(|(_, route)| route.host == host);
         let is_built = |found: skep_images::store::Image| !found.unpublished.is_empty();
         let images = self.engine.images();
-        !is_local && !is_routed && !images.get(image).is_ok_and(is_built) && images.is_public(image).await
+        let rules = owned_images::address_rules(tables, image);
+        !is_local && !is_routed && !images.get(image).is_ok_and(is_built) && images.is_public(image, rules).await
     }
 }
 

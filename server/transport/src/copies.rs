@@ -8,6 +8,7 @@ use std::time::Duration;
 use skep_engine::Engine;
 use skep_images::digest::Digest;
 use skep_images::sharing::{DOCUMENTS_TIMEOUT, ImagePeer, PeerPull};
+use skep_manager_core::access::owned_images;
 use skep_manager_core::nodes::images::{service_images, sources_of_services};
 use skep_model::with_causes;
 use skep_raft_store::Tables;
@@ -77,7 +78,11 @@ impl BulkEndpoint {
             let sources = sources_of_services(&tables, self.tls.peer().node(), image, services);
             let peers = self.own_image_peers(sources, image);
             let next_attempt = match is_unpublished(&peers, image).await {
-                Some(false) if self.engine.images().is_public(image).await => None,
+                Some(false)
+                    if self.engine.images().is_public(image, owned_images::address_rules(&tables, image)).await =>
+                {
+                    None
+                }
                 Some(_) if self.copy_image(image, &peers).await => {
                     copies.copied.insert(image.to_owned());
                     continue;

@@ -46,7 +46,7 @@ impl CopyKeeper {
     }
 
     async fn fill(&self, images: &ImagePuller, order: &CopyOrder, image: &str) -> Result<(), String> {
-        let access = ImageAccess { recipient: skep_images::Recipient::Application, ..ImageAccess::default() };
+        let access = ImageAccess::of_application(None);
         images.get_for_any_platform(&self.engine, image, &access).await?;
         let engine = self.engine.clone();
         let image = engine.images().get(image).map_err(|error| with_causes(&error))?;

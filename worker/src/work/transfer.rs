@@ -9,7 +9,7 @@ use skep_volume_copy::{CopyError, Destination, Mode, Received, refuse};
 use super::context::{WorkContext, run_blocking, work_error};
 use super::streams::BlockingStream;
 use super::writers::{SourceCopies, other};
-use crate::images::ImagePuller;
+use crate::images::{ImageAccess, ImagePuller};
 use crate::tracking::{Role, tracked};
 
 /// The number of transfers that a receiver gets for one order. It needs another one after a restart.
@@ -69,9 +69,8 @@ impl CopyReceiver {
         // The failure of either part ends the other one.
         let context = WorkContext { cancelled: context.cancelled.child_token(), ..context.clone() };
         let pull_all = async {
-            for NeededImage { image, registry_auth, login } in images.iter().cloned() {
-                let access =
-                    crate::images::ImageAccess { registry_auth, login, recipient: skep_images::Recipient::Application };
+            for NeededImage { image, registry_auth, login, budget } in images.iter().cloned() {
+                let access = ImageAccess { registry_auth, login, ..ImageAccess::of_application(budget.as_ref()) };
                 self.images.get(&context.engine, &image, &access).await.map_err(|reason| WorkError {
                     message: format!("cannot get image {image} for the volume's new node: {reason}"),
                     is_temporary: false,

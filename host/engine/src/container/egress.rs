@@ -4,32 +4,16 @@
 //! are the same on a bridge and in an overlay network, and a reload of the host's firewall does not delete them.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::path::Path;
 
 use skep_host_net::nfnetlink::{Batch, commit};
 use skep_host_net::nftables::{Expression, Family, Field, Hook, HookPoint, TCP, Table, UDP, Value};
 use skep_host_net::{Netns, has_ipv6};
+use skep_model::address_rules::PRIVATE;
 use skep_model::budget::Budget;
 
 const DNS_PORT: u16 = 53;
-
-/// The IPv4 subnets that are not on the internet (RFC 6890), as their first two bytes and their prefix lengths.
-const PRIVATE_V4: [(u8, u8, u8); 10] = [
-    (0, 0, 8),
-    (10, 0, 8),
-    (100, 64, 10),
-    (127, 0, 8),
-    (169, 254, 16),
-    (172, 16, 12),
-    (192, 0, 24),
-    (192, 168, 16),
-    (198, 18, 15),
-    (224, 0, 3),
-];
-
-/// The IPv6 subnets around `2000::/3`, which is the internet, as their first segments and their prefix lengths.
-const PRIVATE_V6: [(u16, u8); 3] = [(0, 3), (0x4000, 2), (0x8000, 1)];
 
 /// The destinations that a container needs for itself.
 pub(crate) struct OwnDestinations {
@@ -71,9 +55,7 @@ fn table(family: Family, budget: &Budget, own: &OwnDestinations) -> Table {
         }));
     }
 
-    let v4 = PRIVATE_V4.map(|(first, second, len)| (IpAddr::from(Ipv4Addr::new(first, second, 0, 0)), len));
-    let v6 = PRIVATE_V6.map(|(first, len)| (IpAddr::from(Ipv6Addr::new(first, 0, 0, 0, 0, 0, 0, 0)), len));
-    let private = v4.into_iter().chain(v6).filter(|(address, _)| has_family(address));
+    let private = PRIVATE.into_iter().filter(|(address, _)| has_family(address));
     rules.extend(private.map(|subnet| vec![to_subnet(subnet), Jump("refuse")]));
     rules.push(vec![In(vec![Field::Destination], "nodes"), Jump("refuse")]);
 

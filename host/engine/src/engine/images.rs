@@ -15,7 +15,7 @@ use skep_dockerfile::instruction;
 use skep_images::archive::{self, ImageToSave};
 use skep_images::attestation::{Attestation, encode_statement};
 use skep_images::builtin::{self, is_builtin};
-use skep_images::credentials::Credentials;
+use skep_images::credentials::{Credentials, RegistryAccess};
 use skep_images::digest::Digest;
 use skep_images::keyed_mutex::KeyedMutex;
 use skep_images::manifest::OciDocument;
@@ -26,7 +26,7 @@ use skep_images::store::{ConfigBlob, HistoryEntry, Image, ImageRemovalResult, Im
 use skep_images::{
     Platform, Recipient, familiar, normalize, normalize_new_tag, package_url, platform, repository, short_id,
 };
-use skep_model::{Timestamp, with_causes};
+use skep_model::{AddressRules, Timestamp, with_causes};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -315,26 +315,26 @@ impl Images {
         recipient: Recipient,
         name: &str,
         platform: Option<&Platform>,
-        credentials: &Credentials,
+        access: &RegistryAccess,
         progress: &mpsc::Sender<PullProgress>,
     ) -> Result<Image, EngineError> {
         if is_builtin(name) {
             return self.get_for(name, platform);
         }
         let _guard = self.unreferenced_layers.read().await;
-        let image = self.transfer.pull(recipient, name, platform, credentials, progress).await?;
+        let image = self.transfer.pull(recipient, name, platform, access, progress).await?;
         self.emit_event("pull", familiar(name), name);
         Ok(image)
     }
 
     /// Returns the names to pull for `pull --all-tags`: `name` itself if it has a tag or digest,
     /// otherwise all tags of the repository in the registry.
-    pub async fn names_in_registry(&self, name: &str, credentials: &Credentials) -> Result<Vec<String>, EngineError> {
+    pub async fn names_in_registry(&self, name: &str, access: &RegistryAccess) -> Result<Vec<String>, EngineError> {
         let last = name.rsplit('/').next().unwrap_or(name);
         if last.contains([':', '@']) || is_builtin(name) {
             return Ok(vec![name.to_owned()]);
         }
-        let tags = self.transfer.tags(name, credentials).await?;
+        let tags = self.transfer.tags(name, access).await?;
         Ok(tags.into_iter().map(|tag| format!("{name}:{tag}")).collect())
     }
 
@@ -759,12 +759,8 @@ impl Images {
     }
 
     /// Asks the registry in an image's name for its digest, whatever this host has.
-    pub async fn resolve_in_registry(
-        &self,
-        name: &str,
-        credentials: &Credentials,
-    ) -> Result<ResolvedImage, EngineError> {
-        Ok(self.transfer.resolve(name, credentials).await?)
+    pub async fn resolve_in_registry(&self, name: &str, access: &RegistryAccess) -> Result<ResolvedImage, EngineError> {
+        Ok(self.transfer.resolve(name, access).await?)
     }
 
     /// Returns the client for registries and other nodes, for requests that store nothing.
@@ -773,13 +769,19 @@ impl Images {
         &self.transfer
     }
 
-    /// Returns the credentials for an image: the user's `own`, unless only the cluster's login can work.
-    pub async fn choose_credentials(&self, name: &str, own: Credentials, login: Option<&RegistryLogin>) -> Credentials {
+    /// Returns the user's `own` access to an image, with the cluster's login if only that can work.
+    pub async fn choose_access(
+        &self,
+        name: &str,
+        own: RegistryAccess,
+        login: Option<&RegistryLogin>,
+    ) -> RegistryAccess {
         let Some(login) = login else { return own };
-        if !matches!(own, Credentials::Anonymous) && self.transfer.resolve(name, &own).await.is_ok() {
+        if !matches!(own.credentials, Credentials::Anonymous) && self.transfer.resolve(name, &own).await.is_ok() {
             return own;
         }
-        Credentials::Basic { username: login.username.clone(), password: login.password.clone() }
+        let credentials = Credentials::Basic { username: login.username.clone(), password: login.password.clone() };
+        RegistryAccess { credentials, ..own }
     }
 
     /// Resolves an image name to a digest.
@@ -790,14 +792,14 @@ impl Images {
     pub async fn resolve(
         &self,
         name: &str,
-        credentials: &Credentials,
+        access: &RegistryAccess,
     ) -> Result<(ResolvedImage, Option<String>), EngineError> {
         if let Some(resolved) = digests::in_name(name)
             .and_then(|digest| digests::describe(&self.store, &digest, &self.store.variants(name)))
         {
             return Ok((resolved, None));
         }
-        let resolving = self.transfer.resolve(name, credentials);
+        let resolving = self.transfer.resolve(name, access);
         if name.contains('@') || self.store.find(name).is_none() {
             return Ok((resolving.await?, None));
         }
@@ -811,8 +813,9 @@ impl Images {
     }
 
     /// Returns whether the image's registry provides it without a login.
-    pub async fn is_public(&self, name: &str) -> bool {
-        matches!(timeout(REGISTRY_TIMEOUT, self.transfer.resolve(name, &Credentials::default())).await, Ok(Ok(_)))
+    pub async fn is_public(&self, name: &str, rules: AddressRules) -> bool {
+        let access = RegistryAccess::anonymous(rules);
+        matches!(timeout(REGISTRY_TIMEOUT, self.transfer.resolve(name, &access)).await, Ok(Ok(_)))
     }
 
     /// Returns whether `name` is the tag of a local image that no registry is known to have. Such

@@ -3,8 +3,12 @@ use std::net::SocketAddr;
 
 use base64::Engine as _;
 use serde_json::{Value, json};
+use skep_ip::AddressRules;
 
 use super::*;
+use crate::credentials::Credentials;
+
+static ANYBODY: RegistryAccess = RegistryAccess::anonymous(AddressRules::Any);
 
 /// Starts a registry that serves `files` by path. Returns its address.
 fn serve(files: BTreeMap<String, Vec<u8>>) -> SocketAddr {
@@ -40,15 +44,7 @@ async fn pull(store: &Arc<ImageStore>, change: impl Fn(&str, &mut Value)) -> Res
     let files = image_files(change);
     let transfer = ImageTransfer::new(RegistryConfig::default(), store.clone());
     let (progress, _) = mpsc::channel(1);
-    transfer
-        .pull(
-            Recipient::Host,
-            &format!("{}/library/app:latest", serve(files)),
-            None,
-            &Credentials::Anonymous,
-            &progress,
-        )
-        .await
+    transfer.pull(Recipient::Host, &format!("{}/library/app:latest", serve(files)), None, &ANYBODY, &progress).await
 }
 
 #[tokio::test]
@@ -158,7 +154,7 @@ async fn pull_uses_the_next_source_if_a_mirror_lacks_a_blob() {
         let store = Arc::new(ImageStore::open(dir.path()));
         let transfer = ImageTransfer::new(RegistryConfig { mirrors, ..RegistryConfig::default() }, store);
         let (progress, _) = mpsc::channel(1);
-        transfer.pull(Recipient::Host, "app", None, &Credentials::Anonymous, &progress).await.expect(missing);
+        transfer.pull(Recipient::Host, "app", None, &ANYBODY, &progress).await.expect(missing);
     }
 }
 
@@ -179,7 +175,7 @@ async fn registry_cannot_give_an_application_a_stored_layer_by_listing_its_diff_
     let transfer = ImageTransfer::new(RegistryConfig::default(), store);
     let (progress, _) = mpsc::channel(1);
     for recipient in [Recipient::Deployer, Recipient::Application, Recipient::Host] {
-        let pulled = transfer.pull(recipient, &name, None, &Credentials::Anonymous, &progress).await;
+        let pulled = transfer.pull(recipient, &name, None, &ANYBODY, &progress).await;
         assert_eq!(pulled.is_ok(), recipient == Recipient::Host, "{recipient:?}");
     }
 }
@@ -190,11 +186,43 @@ async fn stalled_download_does_not_hold_up_a_pull_from_another_repository() {
     let transfer = ImageTransfer::new(RegistryConfig::default(), Arc::new(ImageStore::open(dir.path())));
     let [slow, fast] = [(); 2].map(|()| format!("{}/library/app:latest", serve(image_files(|_, _| ()))));
     let (progress, mut reports) = mpsc::channel(8);
-    let mut stalled = Box::pin(transfer.pull(Recipient::Deployer, &slow, None, &Credentials::Anonymous, &progress));
+    let mut stalled = Box::pin(transfer.pull(Recipient::Deployer, &slow, None, &ANYBODY, &progress));
     tokio::select! {
         _ = &mut stalled => panic!("the pull has reported no layer"),
         _ = reports.recv() => {}
     }
-    let other = transfer.pull(Recipient::Application, &fast, None, &Credentials::Anonymous, &progress);
+    let other = transfer.pull(Recipient::Application, &fast, None, &ANYBODY, &progress);
     tokio::time::timeout(std::time::Duration::from_secs(20), other).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn pull_obeys_the_address_rules_after_each_lookup_and_redirect() {
+    let internal = serve(image_files(|_, _| ()));
+    let answer = |status: String| {
+        crate::registry::tests::serve_on([127, 0, 0, 2], move |request| {
+            (status.replace("PATH", request.split(' ').nth(1).unwrap()), Vec::new())
+        })
+    };
+    let by_name = format!("localhost:{}", internal.port());
+    let token_server = crate::registry::tests::serve(|_| ("418".into(), Vec::new()));
+    let dir = tempfile::tempdir().unwrap();
+    let config = RegistryConfig { mirrors: vec![format!("http://{internal}")], ..RegistryConfig::default() };
+    let transfer = ImageTransfer::new(config, Arc::new(ImageStore::open(dir.path())));
+    let allowed = vec![([127, 0, 0, 2].into(), 32)];
+    let preview = RegistryAccess::anonymous(AddressRules::Internet { blocked: BTreeSet::new(), allowed });
+
+    for (registry, result_for_admins) in [
+        (internal.to_string(), "Ok"),
+        (by_name.clone(), "Ok"),
+        (answer(format!("307\r\nLocation: http://{internal}PATH")).to_string(), "Ok"),
+        (answer(format!("307\r\nLocation: http://{by_name}PATH")).to_string(), "Ok"),
+        (answer(format!("401\r\nWWW-Authenticate: Bearer realm=\"http://{token_server}\"")).to_string(), "418"),
+    ] {
+        let name = format!("{registry}/library/app:latest");
+        let result = format!("{:?}", transfer.try_pull(&name, &ANYBODY).await);
+        assert!(result.contains(result_for_admins), "{name}: {result}");
+        let error = transfer.try_pull(&name, &preview).await.unwrap_err().to_string();
+        assert!(error.contains("is a private address"), "{name}: {error}");
+    }
+    transfer.try_pull("app", &preview).await.expect("an admin has chosen the mirror");
 }

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use http_auth::{ChallengeParser, ChallengeRef};
 use reqwest::header::{HeaderMap, WWW_AUTHENTICATE};
-use reqwest::{RequestBuilder, Url};
+use reqwest::{Method, RequestBuilder, Url};
 use serde::Deserialize;
 use skep_secret_bytes::SecretBytes;
 
 use super::error::RegistryError;
 use super::response::{read_body, require_success};
+use super::restricted::RestrictedClient;
 use crate::credentials::Credentials;
-use crate::redirects;
 
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(60);
 const TOKEN_RESPONSE_LEN_MAX: usize = 1 << 20;
@@ -36,7 +36,7 @@ impl Authorization {
 /// supported challenge. A token is requested for `scope` and for the scopes in the challenge.
 /// With `requires_tls`, fails instead of sending credentials to a token server without HTTPS.
 pub(super) async fn authenticate(
-    http: &reqwest::Client,
+    http: &RestrictedClient,
     headers: &HeaderMap,
     scope: Option<String>,
     credentials: &Credentials,
@@ -56,7 +56,7 @@ pub(super) async fn authenticate(
 }
 
 async fn fetch_token(
-    http: &reqwest::Client,
+    http: &RestrictedClient,
     challenge: &ChallengeRef<'_>,
     scope: Option<String>,
     credentials: &Credentials,
@@ -83,11 +83,13 @@ async fn fetch_token(
     let scopes: BTreeSet<&str> = demanded.split_whitespace().chain(scope.as_deref()).collect();
     let query: Vec<_> = scopes.iter().map(|&scope| ("scope", scope)).chain([("service", service.as_str())]).collect();
     let request = match credentials {
-        Credentials::Anonymous => http.get(realm).query(&query),
-        Credentials::Basic { username, password } => {
-            http.get(realm).query(&query).query(&[("account", username)]).basic_auth(username, Some(text(password)))
-        }
-        Credentials::Token(token) => http.post(realm).form(&[
+        Credentials::Anonymous => http.request(Method::GET, realm).query(&query),
+        Credentials::Basic { username, password } => http
+            .request(Method::GET, realm)
+            .query(&query)
+            .query(&[("account", username)])
+            .basic_auth(username, Some(text(password))),
+        Credentials::Token(token) => http.request(Method::POST, realm).form(&[
             ("grant_type", "refresh_token"),
             ("refresh_token", &text(token)),
             ("client_id", "skep"),
@@ -95,7 +97,7 @@ async fn fetch_token(
             ("scope", &Vec::from_iter(scopes).join(" ")),
         ]),
     };
-    let response = require_success(redirects::execute(http, request.timeout(TOKEN_TIMEOUT).build()?).await?).await?;
+    let response = require_success(http.execute(request.timeout(TOKEN_TIMEOUT).build()?).await?).await?;
     let body = read_body(response, TOKEN_RESPONSE_LEN_MAX).await?;
     let TokenResponse { token, access_token } = serde_json::from_slice(&body).unwrap_or_default();
     match [token, access_token].into_iter().flatten().find(|token| !token.is_empty()) {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use reqwest::StatusCode;
 use rustls::CertificateError;
+use skep_ip::address_rules::ForbiddenAddress;
 
 /// The reason why a request to a registry or to its token server failed.
 #[derive(Debug, thiserror::Error)]
@@ -25,13 +26,33 @@ pub(crate) enum RegistryError {
     Timeout(Duration),
     #[error("the request to {} failed", .0.url().map_or("the registry", |url| url.authority()))]
     Connection(#[source] reqwest::Error),
+    #[error("{}{}", .0, hint(.0))]
+    Forbidden(ForbiddenAddress),
     /// A setting or a response is invalid.
     #[error("{0}")]
     Invalid(String),
 }
 
+const fn hint(address: &ForbiddenAddress) -> &'static str {
+    match address {
+        ForbiddenAddress::Metadata(_) => "",
+        ForbiddenAddress::Private(_) => {
+            ": an admin can allow it for previews with 'skep preview settings --address-add'"
+        }
+    }
+}
+
+impl From<ForbiddenAddress> for RegistryError {
+    fn from(address: ForbiddenAddress) -> Self {
+        Self::Forbidden(address)
+    }
+}
+
 impl From<reqwest::Error> for RegistryError {
     fn from(error: reqwest::Error) -> Self {
+        if let Some(&address) = find_cause::<ForbiddenAddress>(&error) {
+            return Self::Forbidden(address);
+        }
         match find_cause(&error) {
             Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => Self::NoTls,
             Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {

@@ -10,7 +10,12 @@ use super::*;
 /// Starts an HTTP server. `respond` gets the text of a request, and returns the status (optionally
 /// followed by header lines) and the body.
 pub(crate) fn serve(respond: impl Fn(&str) -> (String, Vec<u8>) + Send + 'static) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    serve_on([127, 0, 0, 1], respond)
+}
+
+/// Like [`serve`], on another loopback address.
+pub(crate) fn serve_on(ip: [u8; 4], respond: impl Fn(&str) -> (String, Vec<u8>) + Send + 'static) -> SocketAddr {
+    let listener = TcpListener::bind(SocketAddr::from((ip, 0))).unwrap();
     let addr = listener.local_addr().unwrap();
     std::thread::spawn(move || {
         for mut connection in listener.incoming().flatten() {
@@ -39,7 +44,8 @@ fn password() -> Credentials {
 
 pub(crate) async fn client(registry: SocketAddr, credentials: Credentials) -> RegistryClient {
     let reference = format!("{registry}/app").parse().unwrap();
-    RegistryClient::connect(&RegistryConfig::default(), &reference, None, TokenScope::Pull, &credentials).await.unwrap()
+    let access = RegistryAccess::unrestricted(credentials);
+    RegistryClient::connect(&RegistryConfig::default(), &reference, None, TokenScope::Pull, &access).await.unwrap()
 }
 
 #[tokio::test]
@@ -188,14 +194,16 @@ async fn mirrors_never_receive_credentials() {
         true => ("200".into(), vec![]),
     });
     let (config, reference, mirror) = (RegistryConfig::default(), "app".parse().unwrap(), format!("http://{mirror}"));
-    let client = RegistryClient::connect(&config, &reference, Some(&mirror), TokenScope::Pull, &password()).await;
+    let access = RegistryAccess::unrestricted(password());
+    let client = RegistryClient::connect(&config, &reference, Some(&mirror), TokenScope::Pull, &access).await;
     assert!(matches!(client.unwrap().manifest("latest").await, Err(RegistryError::NoCredentials)));
 }
 
 #[tokio::test]
 async fn credentials_of_a_secure_registry_are_not_sent_over_http() {
     let (config, reference) = (RegistryConfig::default(), "registry.example/app".parse().unwrap());
-    let mut client = RegistryClient::connect(&config, &reference, None, TokenScope::Pull, &password()).await.unwrap();
+    let access = RegistryAccess::unrestricted(password());
+    let mut client = RegistryClient::connect(&config, &reference, None, TokenScope::Pull, &access).await.unwrap();
     let token_server = serve(|_| ("403".into(), vec![]));
     let challenge = format!("401\r\nWWW-Authenticate: Bearer realm=\"http://{token_server}/token\"");
     // The test server has no TLS, so it replaces the registry after the client was configured.

@@ -9,9 +9,10 @@ use std::time::Duration;
 use skep_image_spec::name::{is_builtin, name_with_digest, normalize};
 use skep_model::application::ApplicationSpec;
 use skep_model::owned_image::{ImageOrigin, OwnedImage};
-use skep_model::{Application, ApplicationId, Owner, Timestamp};
+use skep_model::{AddressRules, Application, ApplicationId, Owner, Timestamp};
 use skep_tables::{Key, Tables};
 
+use crate::access::preview_limits;
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
 
@@ -67,6 +68,16 @@ pub fn all(tables: &Tables, application: &Application) -> BTreeSet<String> {
     let mut all = in_use(tables, application.owner());
     all.extend(entries(tables, application).map(|entry| entry.reference.clone()));
     all
+}
+
+/// Returns the rules for a manager that asks the registry of an image by itself. A preview may have chosen that registry.
+#[must_use]
+pub fn address_rules(tables: &Tables, image: &str) -> AddressRules {
+    let image = reference(image);
+    match tables.applications.find(Key::Preview).find(|preview| all(tables, preview).contains(&image)) {
+        Some(preview) => preview_limits::address_rules(tables, Some(preview)),
+        None => AddressRules::NoMetadata,
+    }
 }
 
 /// Fails if a command has given an application an image that it has neither used `before`, nor has an entry for.

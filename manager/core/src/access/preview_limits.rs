@@ -1,11 +1,12 @@
 //! The limits of previews: what the leader refuses, and what it asks the nodes to enforce (ADR 86).
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use skep_model::budget::Budget;
 use skep_model::name::fit_object_name;
 use skep_model::preview::PreviewLimits;
-use skep_model::{Application, Owner};
+use skep_model::{AddressRules, Application, Owner};
 use skep_tables::{Key, Tables};
 
 use crate::routes::public_addresses;
@@ -32,15 +33,30 @@ pub fn of<'a>(tables: &'a Tables, application: &Application) -> Option<&'a Previ
 pub fn budget(tables: &Tables, owner: Owner) -> Option<Budget> {
     let application = tables.application(owner)?;
     let limits = of(tables, application)?;
-    let floating =
-        tables.route_settings.iter().filter_map(|stored| Some(stored.floating_ip_holder.as_ref()?.address.into()));
-    let addresses = tables.nodes.iter().flat_map(|node| public_addresses::all_of(node)).chain(floating);
     Some(Budget {
         group: application.id.to_string(),
         disk: limits.disk,
-        blocked: addresses.filter(|&address| public_addresses::is_public(address)).collect(),
+        blocked: blocked_addresses(tables),
         allowed: limits.allowed_addresses.clone(),
     })
+}
+
+/// Returns the rules for what a daemon fetches for a preview. Without a preview that has limits, no address is added to
+/// those of the internet.
+#[must_use]
+pub fn address_rules(tables: &Tables, preview: Option<&Application>) -> AddressRules {
+    match preview.and_then(|preview| budget(tables, preview.owner())) {
+        Some(budget) => budget.address_rules(),
+        None => AddressRules::Internet { blocked: blocked_addresses(tables), allowed: Vec::new() },
+    }
+}
+
+/// Returns the public addresses of the nodes.
+fn blocked_addresses(tables: &Tables) -> BTreeSet<IpAddr> {
+    let floating =
+        tables.route_settings.iter().filter_map(|stored| Some(stored.floating_ip_holder.as_ref()?.address.into()));
+    let addresses = tables.nodes.iter().flat_map(|node| public_addresses::all_of(node)).chain(floating);
+    addresses.filter(|&address| public_addresses::is_public(address)).collect()
 }
 
 /// Returns the name of the secret with the password of a preview's visitors.

@@ -175,6 +175,7 @@ fn transfer(tables: &Tables, operation: &VolumeOperation, node: NodeId) -> Optio
                 image: image.to_owned(),
                 registry_auth: spec.container.registry_auth.clone(),
                 login: crate::access::registry_logins::for_image(tables, service.owner, image),
+                budget: crate::access::preview_limits::budget(tables, service.owner),
             })
         });
         let images = if operation.phase == Phase::Copying { images.collect() } else { Vec::new() };

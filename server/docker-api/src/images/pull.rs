@@ -7,7 +7,7 @@ use skep_api_types::progress::Progress;
 use skep_engine::Engine;
 use skep_http::stream::progress_response;
 use skep_http::{ApiError, State};
-use skep_images::credentials::Credentials;
+use skep_images::credentials::RegistryAccess;
 use skep_images::pull::PullProgress;
 use skep_images::store::Image;
 use skep_images::{Platform, familiar};
@@ -24,14 +24,14 @@ pub(super) async fn run(
     scope: ImageScope,
     name: String,
     platform: Option<Platform>,
-    credentials: Credentials,
+    access: RegistryAccess,
 ) -> Result<Response, ApiError> {
     let (lines, stream) = mpsc::channel::<Progress>(QUEUED_PROGRESS_MAX);
     let (first_result, started) = oneshot::channel();
     let engine = state.engine.clone();
     tokio::spawn(async move {
-        let mut pull = PullJob { engine, scope, platform, credentials, lines, first_result: Some(first_result) };
-        let failed = match pull.engine.images().names_in_registry(&name, &pull.credentials).await {
+        let mut pull = PullJob { engine, scope, platform, access, lines, first_result: Some(first_result) };
+        let failed = match pull.engine.images().names_in_registry(&name, &pull.access).await {
             Ok(names) => pull.all(&names).await.err(),
             Err(error) => Some(error.into()),
         };
@@ -52,7 +52,7 @@ struct PullJob {
     engine: Arc<Engine>,
     scope: ImageScope,
     platform: Option<Platform>,
-    credentials: Credentials,
+    access: RegistryAccess,
     lines: mpsc::Sender<Progress>,
     /// Reports the first success or failure, which determines the status of the response. `None`
     /// once the result has been sent.
@@ -79,7 +79,7 @@ impl PullJob {
             let pulled = self
                 .engine
                 .images()
-                .pull(self.scope.recipient, name, self.platform.as_ref(), &self.credentials, &progress)
+                .pull(self.scope.recipient, name, self.platform.as_ref(), &self.access, &progress)
                 .await;
             drop(progress);
             pulled

@@ -140,7 +140,7 @@ pub async fn require_obtainable(
 
     let own = Credentials::from_header(task.container.registry_auth.expose()).unwrap_or_default();
     let resolving =
-        async { state.engine.images().resolve_in_registry(image, &scope.credentials(image, own).await).await };
+        async { state.engine.images().resolve_in_registry(image, &scope.registry_access(image, own).await).await };
     let cause = match tokio::time::timeout(REGISTRY_TIMEOUT, resolving).await {
         Ok(Ok(_)) => return Ok(()),
         Ok(Err(error)) => with_causes(&error),

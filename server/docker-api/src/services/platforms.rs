@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_http::{ApiError, DaemonState};
-use skep_images::credentials::Credentials;
+use skep_images::credentials::RegistryAccess;
+use skep_manager_core::access::owned_images;
 use skep_manager_core::applications::ServiceRequest;
 use skep_manager_core::queries::platforms::can_run;
 use skep_model::constraint::Constraint;
@@ -29,7 +30,9 @@ async fn of_image(state: &DaemonState, spec: &ServiceSpec) -> Option<Vec<Platfor
         Some(found) => found,
         None => {
             state.engine.images().variants(image).ok()?;
-            state.engine.images().resolve(image, &Credentials::default()).await.ok()?.0.platforms
+            let tables = state.swarm.manager().await.ok()?.stale_view();
+            let access = RegistryAccess::anonymous(owned_images::address_rules(&tables, image));
+            state.engine.images().resolve(image, &access).await.ok()?.0.platforms
         }
     };
     let mut names = BTreeSet::new();

@@ -9,7 +9,7 @@ use skep_api_types::network::Finding;
 use skep_http::json::{JsonBody, parse};
 use skep_http::query::Query;
 use skep_http::{ApiError, State};
-use skep_images::credentials::Credentials;
+use skep_images::credentials::{Credentials, RegistryAccess};
 use skep_manager_core::access::registry_logins;
 use skep_manager_core::managed_volumes::target;
 use skep_manager_core::routes::{self, dns};
@@ -67,9 +67,9 @@ pub(crate) async fn local(state: State, body: JsonBody) -> Result<Json<Vec<Findi
     let Order { image, login, backup_directory } = parse(&body)?;
     let credentials =
         login.map_or(Credentials::Anonymous, |(username, password)| Credentials::Basic { username, password });
-    let pulling = async {
-        state.engine.images().transfer().try_pull(&image, &credentials).await.map_err(|error| with_causes(&error))
-    };
+    let access = RegistryAccess::unrestricted(credentials);
+    let pulling =
+        async { state.engine.images().transfer().try_pull(&image, &access).await.map_err(|error| with_causes(&error)) };
 
     // Any manager may become the leader, which uses the other services.
     let tables = state.swarm.manager().await.ok().map(|manager| manager.stale_view());
