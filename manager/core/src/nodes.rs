@@ -1,11 +1,13 @@
 //! Nodes, and the cluster that they form.
 //!
 //! - `node`, `managers` and `cluster` carry out commands, within what `quorum` allows.
-//! - `drain`, `reboots`, which includes upgrades, `node_removal` and `cluster_version` take several steps.
+//! - `drain`, `reboots`, which includes upgrades, `node_removal` and `cluster_version` take several steps. `awaited`
+//!   says which services they wait for.
 //! - `trust` decides which host may act as a node, and `agreement` which manager's state is in doubt.
 //! - `builds` chooses the node for a build, and `images` says which images a node may fetch and must keep.
 
 pub mod agreement;
+mod awaited;
 pub mod builds;
 pub(crate) mod cluster;
 pub mod cluster_version;

@@ -245,6 +245,11 @@ impl Tables {
         self.application(owner).is_some_and(|application| application.copy_of.is_some())
     }
 
+    #[must_use]
+    pub fn is_preview(&self, owner: Owner) -> bool {
+        self.application(owner).is_some_and(|application| application.preview.is_some())
+    }
+
     /// Returns whether the cluster is a [drill](skep_model::BackupTarget::is_drill).
     #[must_use]
     pub fn is_drill(&self) -> bool {

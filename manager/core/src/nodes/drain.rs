@@ -17,6 +17,7 @@ use skep_model::{
 use skep_tables::{Key, Tables, Transaction};
 
 use crate::managed_volumes::{derive_id, evacuation};
+use crate::nodes::awaited;
 use crate::outcome::{ControlError, Outcome};
 use crate::plan::wakeup::NextWakeup;
 use crate::services::orchestrator::rebalance::{self, Move};
@@ -166,7 +167,7 @@ impl Step<'_> {
 
     /// Replaces the tasks that can run on other nodes, in the order of their services' updates.
     fn move_tasks(&self, tx: &mut Transaction, wakeup: &mut NextWakeup) -> PhaseResult {
-        let services = self.tables.services.iter();
+        let services = awaited::services(self.tables);
         let blocked = BTreeMap::from_iter(services.filter_map(|service| Some((service.id, self.blocker(service)?))));
         // A forced drain gives these services up, and still moves the others.
         if let Some(reason) = blocked.values().next().filter(|_| !self.drain.options.force) {
@@ -206,7 +207,7 @@ impl Step<'_> {
     /// Waits until the node's tasks have ended, and their replacements work. A node that is down reports nothing.
     fn await_empty_node(&self, wakeup: &mut NextWakeup) -> PhaseResult {
         let may_run = |task: &&Arc<Task>| task.status.state >= TaskState::Assigned && !task.status.state.is_terminal();
-        let count = self.tables.tasks_of_node(self.node.id).filter(may_run).count();
+        let count = awaited::tasks(self.tables, self.node).filter(may_run).count();
         if count == 0 || self.node.status.state == NodeState::Down {
             return self.await_replacements(self.drain.replicas.iter().copied(), wakeup);
         }
@@ -246,7 +247,7 @@ impl Step<'_> {
 
 /// Returns the moves for the running tasks of a node. A task that does not run serves nobody, so it need not wait.
 pub(super) fn moves(tables: &Tables, node: &Node) -> Vec<Move> {
-    let mut moves = rebalance::moves_off(tables, node);
+    let mut moves = awaited::moves_off(tables, node);
     moves.retain(|planned| runs(&planned.task));
     moves
 }
@@ -257,7 +258,7 @@ fn runs(task: &Task) -> bool {
 
 /// Returns the running tasks of a node, except those of global services, which never move.
 fn running_replicas<'a>(tables: &'a Tables, node: &Node) -> impl Iterator<Item = (&'a Service, &'a Task)> {
-    let tasks = tables.tasks_of_node(node.id).filter(|task| runs(task) && matches!(task.slot, Slot::Replica(_)));
+    let tasks = awaited::tasks(tables, node).filter(|task| runs(task) && matches!(task.slot, Slot::Replica(_)));
     tasks.filter_map(|task| Some((&**tables.services.get(task.service_id)?, &**task)))
 }
 

@@ -1,10 +1,14 @@
 //! Tests previews without data. `managed_volumes::tests::temporary` has those with data.
 
+use skep_model::node::DrainOptions;
+use skep_model::reboot::{BootId, RebootOptions};
 use skep_model::schedule::Schedule;
 use skep_model::units::Nanos;
+use skep_model::{Availability, NodeId};
 
 use super::*;
 use crate::applications::previews::{PreviewRequest, SettingsChange};
+use crate::nodes::{drain, reboots};
 
 const PREVIEW: &str = "shop-preview-a";
 
@@ -164,4 +168,53 @@ fn preview_keeps_its_password_and_does_not_drain_for_long() {
     let update =
         Command::UpdateService { id: service.id, version: service.meta.version, change: ServiceChange::Spec(open) };
     assert_eq!((lab.run("ci", update).is_err(), service.spec.drain_timeout()), (true, Some(Nanos::from_secs(5))));
+}
+
+const HOME: NodeId = NodeId::from_u128(1);
+
+/// Returns a cluster with a preview that only works on the node [`HOME`].
+fn lab_with_fragile_preview(container: &str) -> CommandLab {
+    let mut lab = CommandLab::new();
+    lab.0.outcome = |task| if task.node_id == Some(HOME) { TaskState::Running } else { TaskState::Failed };
+    lab.0.node(1, |node| node.description.boot = Some(BootId::random()));
+    lab.0.node(2, |node| node.spec.availability = Availability::Pause);
+    allow_previews(&mut lab, ROOT, 1);
+    let lasting = SettingsChange { lifetime: Some(Nanos::from_secs(86_400)), ..SettingsChange::default() };
+    assert_eq!(preview(&mut lab, ROOT, PreviewCommand::Configure(lasting)), "");
+    preview(&mut lab, "ci", up("a"));
+    assert_eq!(deploy_preview(&mut lab, "ci", vec![preview_web(container, "")]), "");
+    lab.pass(60);
+    lab.0.node(2, |node| node.spec.availability = Availability::Active);
+    assert!(lab.0.tables.tasks_of_node(HOME).any(|task| task.status.state == TaskState::Running));
+    lab
+}
+
+#[test]
+fn reboot_does_not_wait_for_a_preview() {
+    let mut lab = lab_with_fragile_preview("");
+    let command = reboots::RebootCommand::Start { nodes: vec![HOME], options: RebootOptions::default() };
+    lab.run(ROOT, Command::Reboot { command }).unwrap();
+    for _ in 0..20 {
+        lab.0.write(reboots::plan(&lab.0.tables, &Quorum::default(), lab.0.now).actions);
+        lab.pass(1);
+    }
+    assert!(reboots::work_of_node(&lab.0.tables, HOME).is_some(), "{:?}", reboots::series(&lab.0.tables)[0].1);
+}
+
+#[test]
+fn drain_waits_neither_for_a_preview_nor_for_its_data() {
+    for container in [String::new(), volume("shop-preview-a_data")] {
+        let mut lab = lab_with_fragile_preview(&container);
+        let data = NodeVolume { name: "shop-preview-a_data".into(), created: lab.0.now, ..NodeVolume::default() };
+        lab.0.node(1, |node| node.description.volumes.extend((!container.is_empty()).then_some(data)));
+        lab.pass(1);
+
+        lab.run(ROOT, Command::DrainNode { id: HOME, options: DrainOptions::DEFAULT }).unwrap();
+        for _ in 0..20 {
+            lab.0.write(drain::plan(&lab.0.tables, lab.0.now).0.actions);
+            lab.pass(1);
+        }
+        let node = lab.0.tables.nodes.get(HOME).unwrap();
+        assert!(node.is_drained() && node.evacuation.is_none(), "{:?}", node.evacuation);
+    }
 }

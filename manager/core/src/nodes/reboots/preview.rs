@@ -10,10 +10,11 @@ use skep_tables::Tables;
 
 use super::commands::{broken_services, check};
 use crate::managed_volumes::{bind_mounts, evacuation, mounts};
+use crate::nodes::awaited;
 use crate::nodes::quorum::Quorum;
 use crate::outcome::ControlError;
 use crate::routes::{self, dns, floating_ip};
-use crate::services::orchestrator::{overlaps_on_reboot, rebalance};
+use crate::services::orchestrator::overlaps_on_reboot;
 
 /// The effects of a series of reboots, if the tasks stay where they are until then.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -64,11 +65,11 @@ pub fn preview(
 }
 
 fn service_effects(tables: &Tables, node: &Node, options: &RebootOptions) -> Vec<String> {
-    let moves = rebalance::moves_off(tables, node);
+    let moves = awaited::moves_off(tables, node);
     let volume_moves = evacuation::possible_moves(tables, node);
     let runs = |task: &Task| task.is_runnable() && task.status.state == TaskState::Running;
     let mut by_service: BTreeMap<ServiceId, Vec<&Task>> = BTreeMap::new();
-    for task in tables.tasks_of_node(node.id).filter(|task| runs(task)) {
+    for task in awaited::tasks(tables, node).filter(|task| runs(task)) {
         by_service.entry(task.service_id).or_default().push(task);
     }
 

@@ -16,6 +16,7 @@ use skep_tables::{Tables, Transaction};
 use super::commands::{broken_services, missing_managers, obstacle};
 use super::{current, in_phase, series, with_reboot};
 use crate::managed_volumes::{derive_id, evacuation};
+use crate::nodes::awaited;
 use crate::nodes::quorum::Quorum;
 use crate::operations::{self, Admission};
 use crate::plan::wakeup::NextWakeup;
@@ -145,7 +146,7 @@ impl Step<'_> {
 
     fn empty_node(&self, tx: &mut Transaction) -> Progress {
         // The old tasks still work. A reboot would stop them without a replacement.
-        let mut services = self.tables.services.iter();
+        let mut services = awaited::services(self.tables);
         if let Some(reason) =
             services.find_map(|service| rebalance::failed_move(self.tables, service, self.reboot.since))
         {
@@ -204,7 +205,7 @@ impl Step<'_> {
     }
 
     fn await_balance(&self) -> Progress {
-        if self.tables.services.iter().any(|service| rebalance::is_moving(service)) {
+        if awaited::services(self.tables).any(|service| rebalance::is_moving(service)) {
             return Progress::Waiting("restoring the balance".to_owned());
         }
         Progress::Next(RebootPhase::Done)
@@ -263,18 +264,15 @@ impl Step<'_> {
 
     /// Replaces the tasks that can run on other nodes. Returns what that waits for.
     fn move_tasks(&self, tx: &mut Transaction) -> Option<String> {
-        let mut moves = rebalance::moves_off(self.tables, self.node);
+        let mut moves = awaited::moves_off(self.tables, self.node);
         // The tasks of a broken service would fail elsewhere, too.
         moves.retain(|planned| !self.reboot.broken.contains(&planned.task.service_id));
-        let tasks = self.tables.tasks_of_node(self.node.id);
+        let tasks = awaited::tasks(self.tables, self.node);
         let mut stopping =
             tasks.filter(|task| task.status.state == TaskState::Running && !task.desired_state.is_wanted());
         let is_busy = !moves.is_empty()
             || stopping.next().is_some()
-            || self
-                .tables
-                .services
-                .iter()
+            || awaited::services(self.tables)
                 .any(|service| rebalance::is_moving(service) && !self.reboot.broken.contains(&service.id));
         rebalance::write_possible(self.tables, tx, moves);
         is_busy.then(|| "replacing its tasks on other nodes".to_owned())
@@ -304,7 +302,7 @@ impl Step<'_> {
     /// Returns what still has to come back after the node has.
     fn unrecovered(&self) -> Option<String> {
         let description = &self.node.description;
-        let mut tasks = self.tables.tasks_of_node(self.node.id);
+        let mut tasks = awaited::tasks(self.tables, self.node);
         let has_unreported_task =
             tasks.any(|task| !task.status.state.is_terminal() && description.exited_tasks.contains(&task.id));
         if self.node.status.state != NodeState::Ready || has_unreported_task {
@@ -321,7 +319,7 @@ impl Step<'_> {
         }
         self.unhealthy_service().or_else(|| {
             let services =
-                self.tables.tasks_of_node(self.node.id).filter_map(|task| self.tables.services.get(task.service_id));
+                awaited::tasks(self.tables, self.node).filter_map(|task| self.tables.services.get(task.service_id));
             let mut working = services.filter(|service| !self.reboot.broken.contains(&service.id));
             let is_new =
                 working.any(|service| readiness::assess(self.tables, service, self.now, 0).stable_at.is_some());
