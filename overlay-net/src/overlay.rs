@@ -75,7 +75,7 @@ pub struct ContainerNetworkConfig {
     /// networks.
     pub local_names: Zone,
     /// Whether the container must not reach metadata services.
-    pub is_confined: bool,
+    pub blocks_metadata: bool,
 }
 
 impl ContainerNetworkConfig {
@@ -87,7 +87,7 @@ impl ContainerNetworkConfig {
             resolvers: self.resolvers.clone(),
             is_default_route: self.is_default_route,
             local_names: self.local_names.clone(),
-            is_confined: self.is_confined,
+            blocks_metadata: self.blocks_metadata,
         }
     }
 }

@@ -40,7 +40,7 @@ pub(crate) struct LocalContainer {
     /// networks.
     pub(crate) local_names: Zone,
     /// Whether the container must not reach metadata services.
-    pub(crate) is_confined: bool,
+    pub(crate) blocks_metadata: bool,
 }
 
 /// A node's complete overlay network configuration: tunnels, DNS, eBPF maps and nftables rules.
@@ -466,7 +466,7 @@ fn local_rules(input: &DataPlaneInputs<'_>, rules: &mut Table, id: &str, local: 
     for interface in &local.addresses {
         let Some((network, address)) = own(interface) else { continue };
         rules.insert("container_addresses", [Value::Device(link_name(id, interface.link)), address.into()]);
-        if local.is_confined {
+        if local.blocks_metadata {
             rules.insert("confined", [address.into()]);
         }
         rules.insert("hairpin", [address.into(), address.into()]);

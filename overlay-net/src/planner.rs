@@ -431,9 +431,9 @@ last_resort: None,
     }
 
     fn any_container() -> impl Strategy<Value = LocalContainer> {
-        (any_address(), vec(80..86u16, 0..2), any::<bool>()).prop_map(|((network, address), ports, is_confined)| {
+        (any_address(), vec(80..86u16, 0..2), any::<bool>()).prop_map(|((network, address), ports, blocks_metadata)| {
             LocalContainer {
-                is_confined,
+                blocks_metadata,
                 netns: "/netns".into(),
                 addresses: vec![NetworkAddress { network, address, link: 0 }],
                 ports: ports

@@ -78,6 +78,7 @@ pub(crate) fn container_config(
         cdi_devices: cdi_devices.into_iter().map(|device| device.path_on_host.clone()).collect(),
         privileged: spec.privileged,
         is_confined: task.is_confined,
+        blocks_metadata: task.blocks_metadata,
         budget: task.budget.as_deref().cloned(),
         needs_lease: task.spec.exclusive,
         payloads,

@@ -155,6 +155,6 @@ fn convert(joining: ConnectParams) -> skep_overlay_net::ContainerNetworkConfig {
         resolvers: joining.resolvers.iter().filter_map(|text| text.parse().ok()).collect(),
         is_default_route: joining.is_default_route,
         local_names: joining.neighbours,
-        is_confined: joining.is_confined,
+        blocks_metadata: joining.blocks_metadata,
     }
 }

@@ -324,6 +324,6 @@ fn network(run_dir: &Path, attachment: &OverlayAttachment) -> ContainerNetworkCo
         resolvers: Vec::new(),
         is_default_route: false,
         local_names: skep_name_server::Zone::default(),
-        is_confined: false,
+        blocks_metadata: false,
     }
 }

@@ -203,6 +203,7 @@ fn team_shares_a_cluster_without_sharing_root() {
         deployer.is_refused(line, "trusted");
     }
     assert!(deployer.ok("app ls").contains("mounts /etc of the host"));
+    grant_metadata_service(&admin);
     admin.ok("down");
     shop("environment: {VERSION: '3'}");
     deployer.ok("up");
@@ -269,6 +270,16 @@ fn refuse_metadata_service(cluster: &TestCluster, deployer: &User<'_>) {
         let ping = deployer.run(&format!("exec web ping -c 1 -W 5 {address}"));
         assert_eq!(ping.success, is_reachable, "{}", ping.stdout);
     }
+}
+
+/// Checks that a trusted task only reaches the address from [`refuse_metadata_service`] with a grant.
+fn grant_metadata_service(admin: &User<'_>) {
+    let ping = "exec web ping -c 1 -W 2 169.254.169.254";
+    assert!(!admin.run(ping).success);
+    admin.ok("app update -p shop --allow-metadata");
+    admin.ok("restart web");
+    admin.ok(ping);
+    admin.ok("app update -p shop --deny-metadata");
 }
 
 fn refuse_indirect_attacks(host: &Host, deployer: &User<'_>) {

@@ -36,6 +36,12 @@ pub(crate) struct UpdateArgs {
     /// Give it back to its deployers. It must not use hosts or other applications
     #[arg(long, group = "change")]
     confine: bool,
+    /// Let it reach the cloud's metadata service, which has the credentials of the node. Implies --trust
+    #[arg(long, group = "change", conflicts_with_all = ["confine", "deny_metadata"])]
+    allow_metadata: bool,
+    /// Take the metadata service back
+    #[arg(long, group = "change")]
+    deny_metadata: bool,
     /// Let its routes use a domain, such as shop.example.com or *.shop.example.com (repeatable)
     #[arg(long, value_name = "HOST", group = "change")]
     domain_add: Vec<String>,
@@ -96,15 +102,17 @@ pub(crate) async fn run(client: &Client, command: AppCommand) -> anyhow::Result<
         }
         AppCommand::Update(args) => {
             let name = args.application.name()?;
+            let trust = args.trust || args.allow_metadata;
             let request = AccessRequest {
-                trust: (args.trust || args.confine).then_some(args.trust),
+                trust: (trust || args.confine).then_some(trust),
+                metadata: (args.allow_metadata || args.deny_metadata).then_some(args.allow_metadata),
                 add_domains: args.domain_add,
                 remove_domains: args.domain_rm,
                 add_ports: args.port_add,
                 remove_ports: args.port_rm,
             };
             client.update(&format!("{}/access", application_path(&name)), &request).await?;
-            if request.trust.is_some() {
+            if request.trust.is_some() || request.metadata.is_some() {
                 print_note("Running containers keep their access until their services restart.");
             }
             print_line(&name)

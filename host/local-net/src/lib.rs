@@ -77,7 +77,7 @@ pub struct ContainerNetConfig<'a> {
     pub ports: &'a [PublishedPort],
     pub resolvers: &'a [String],
     /// Whether the container must not reach metadata services.
-    pub is_confined: bool,
+    pub blocks_metadata: bool,
     /// The user namespace that owns the container's network namespace. `None` is the host's.
     pub user_namespace: Option<PathBuf>,
 }

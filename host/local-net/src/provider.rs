@@ -68,5 +68,5 @@ pub struct ConnectParams {
     /// The DNS names that the container can resolve through its local networks.
     pub neighbours: Zone,
     /// Whether the container must not reach metadata services.
-    pub is_confined: bool,
+    pub blocks_metadata: bool,
 }

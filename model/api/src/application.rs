@@ -128,6 +128,8 @@ pub struct Access {
 pub struct AccessRequest {
     /// Whether the application becomes trusted or confined. Default: no change.
     pub trust: Option<bool>,
+    /// Whether its tasks reach a cloud's metadata service, which needs trust. Default: no change.
+    pub metadata: Option<bool>,
     pub add_domains: Vec<String>,
     pub remove_domains: Vec<String>,
     pub add_ports: Vec<String>,

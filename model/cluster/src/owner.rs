@@ -66,6 +66,9 @@ pub struct Grants {
     /// The repositories of the images that were built for the application, such as
     /// `docker.io/library/shop-web`. Other applications do not see a host's tags in them. The values are not used.
     pub images: BTreeMap<String, Author>,
+    /// Whether its tasks reach a cloud's metadata service. An admin must ask for that, and it needs trust.
+    #[added]
+    pub metadata: bool,
 }
 
 /// A published port that an application may use. Its text is `[ADDRESS:]PORT[/PROTOCOL]`.

@@ -536,6 +536,10 @@ pub struct Task {
     #[added]
     #[serde(skip)]
     pub keeps_starting: bool,
+    /// Whether overlay networks keep the task away from metadata services, even if it is not confined.
+    #[added]
+    #[serde(skip)]
+    pub blocks_metadata: bool,
 }
 
 impl Task {

@@ -206,6 +206,7 @@ fn task() -> Task {
         volumes: Vec::new(),
         own_names: Vec::new(),
         is_confined: false,
+        blocks_metadata: false,
         awaited_ports: Vec::new(),
         host_name: None,
         usual_ports: None,

@@ -239,6 +239,12 @@ impl Tables {
         self.application(owner).is_some_and(|application| application.trust == Trust::Confined)
     }
 
+    /// Returns whether an owner is an application that was not granted a cloud's metadata service.
+    #[must_use]
+    pub fn blocks_metadata(&self, owner: Owner) -> bool {
+        self.application(owner).is_some_and(|application| !application.grants.metadata)
+    }
+
     /// Returns whether an owner is a temporary copy of an application.
     #[must_use]
     pub fn is_temporary(&self, owner: Owner) -> bool {

@@ -134,6 +134,9 @@ pub struct ContainerConfig {
     /// Whether the container must reach neither metadata services nor the containers of local networks.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_confined: bool,
+    /// Whether overlay networks keep the container away from metadata services, even if it is not confined.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub blocks_metadata: bool,
     /// Present if the container belongs to a preview. It must then be confined, too.
     pub budget: Option<skep_model::budget::Budget>,
     /// The original settings from the client's create request, for `docker inspect`. `None` for

@@ -754,7 +754,7 @@ impl Networks {
             resolvers: net_config.resolvers.to_vec(),
             is_default_route,
             neighbours: self.local.neighbours(net_config.id),
-            is_confined: net_config.is_confined,
+            blocks_metadata: net_config.blocks_metadata,
         }
     }
 }
@@ -820,7 +820,7 @@ fn net_config<'a>(container: &'a Container, config: &'a ContainerConfig) -> Cont
         names,
         ports: &config.ports,
         resolvers: &config.dns,
-        is_confined: config.is_confined,
+        blocks_metadata: config.is_confined || config.blocks_metadata,
         user_namespace: container.dirs.remap.as_ref().map(UserRemap::user_namespace),
     }
 }

@@ -21,6 +21,9 @@ pub(crate) use self::settings::allows_ulimit;
 /// Returns why an application cannot be confined, such as "service shop_web is privileged".
 #[must_use]
 pub fn reason_for_trust(tables: &Tables, application: &Application) -> Option<String> {
+    if application.grants.metadata {
+        return Some("it has access to the metadata service (--allow-metadata)".to_owned());
+    }
     let key = || Key::Owner(application.owner());
     for service in tables.services.find(key()).filter(|service| !service.removed) {
         if let Err(reason) = settings::check_service(tables, application, &service.spec) {

@@ -19,6 +19,9 @@ pub struct AccessChange {
     pub remove_domains: BTreeSet<String>,
     pub add_ports: BTreeSet<PortGrant>,
     pub remove_ports: BTreeSet<PortGrant>,
+    /// The new value of [`Grants::metadata`].
+    #[added]
+    pub metadata: Option<bool>,
 }
 
 /// Changes the grants of an owner, if it is an application.
@@ -162,13 +165,14 @@ pub(crate) fn update_access(draft: &mut Draft<'_>, name: &str, change: &AccessCh
             return Err(ControlError::invalid(format!("application {name} was not granted the port {port}")));
         }
     }
+    application.grants.metadata = change.metadata.unwrap_or(application.grants.metadata);
 
     let conflict = |reason| ControlError::new(ControlErrorKind::Conflict, format!("cannot update {name}: {reason}"));
     if application.trust == Trust::Trusted && change.trust == Some(Trust::Confined) {
         if application.rollout.is_some() {
             return Err(conflict("a release is being deployed".to_owned()));
         }
-        if let Some(reason) = confinement::reason_for_trust(draft.tables(), found)
+        if let Some(reason) = confinement::reason_for_trust(draft.tables(), &application)
             .or_else(|| confinement::reason_in_tasks(draft.tables(), found))
         {
             return Err(conflict(reason));

@@ -305,6 +305,25 @@ fn template_of_a_deployer_stays_its_own_in_the_previous_spec() {
 }
 
 #[test]
+fn trusted_application_only_reaches_the_metadata_service_with_a_grant() {
+    let mut lab = CommandLab::new();
+    let check = |lab: &mut CommandLab, image: &str, blocks_metadata: bool| {
+        let helper = spec("tools_helper", image, r#","CapabilityAdd":["CAP_SYS_NICE"]"#, "", "");
+        assert_eq!(lab.up(ROOT, "tools", vec![spec("tools_web", image, "", "", ""), helper]), "");
+        let running = lab.0.tables.tasks.iter().filter(|task| task.status.state == TaskState::Running);
+        assert_eq!(Vec::from_iter(running.map(|task| task.blocks_metadata)), [blocks_metadata; 2]);
+    };
+    check(&mut lab, "web:1", true);
+    assert_eq!(lab.trust_of("tools"), Trust::Trusted);
+    let grant = || AccessChange { metadata: Some(true), ..AccessChange::default() };
+    lab.grant(ROOT, "tools", grant()).unwrap();
+    check(&mut lab, "web:2", false);
+
+    // A deployer could read the credentials of the node.
+    assert!(lab.grant(ROOT, "shop", grant()).unwrap_err().message.contains("is confined, but it has access"));
+}
+
+#[test]
 fn trust_replaces_the_tasks_that_a_deployer_could_enter() {
     let mut lab = CommandLab::new();
     assert_eq!(lab.up(ROOT, "shop", vec![web("", "", "")]), "");

@@ -50,6 +50,7 @@ pub(crate) async fn update(
     let domains = |texts: &[String]| texts.iter().map(|text| domain(text)).collect::<Result<BTreeSet<_>, _>>();
     let change = AccessChange {
         trust: request.trust.map(|trust| if trust { Trust::Trusted } else { Trust::Confined }),
+        metadata: request.metadata,
         add_domains: domains(&request.add_domains)?,
         remove_domains: domains(&request.remove_domains)?,
         add_ports: ports(&request.add_ports)?,

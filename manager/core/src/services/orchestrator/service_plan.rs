@@ -399,6 +399,7 @@ impl ServicePlan {
             volumes: Vec::new(),
             own_names: own_names(spec),
             is_confined: cluster.tables.is_confined(self.service.owner) || spec.author == Author::Deployer,
+            blocks_metadata: cluster.tables.blocks_metadata(self.service.owner),
             awaited_ports: Vec::new(),
             budget: crate::access::preview_limits::budget(cluster.tables, self.service.owner).map(Box::new),
             registry_logins: Vec::new(),
