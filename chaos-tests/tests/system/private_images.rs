@@ -116,6 +116,10 @@ fn login_of_the_cluster_serves_builds_and_tasks_and_a_missing_image_stops_nothin
     let login = "skep registry login -u bee 10.77.0.1:5000";
     shop.fails(&format!("echo wrong | {login} --password-stdin"), "incorrect username or password");
     shop.ok(&format!("{login} --password-command 'echo secret'; skep push {IMAGE}; skep rmi {IMAGE}"));
+    let checked = shop.run(&format!("skep check --online --image {IMAGE} | tr -s ' '")).stdout;
+    for line in [format!("ok pull of {IMAGE} from n1"), format!("ok registry of {IMAGE} from n2")] {
+        assert!(checked.contains(&line), "only managers have the login: {checked}");
+    }
     for options in ["--name plain", "--name port -p mode=host,target=80,published=8080"] {
         shop.ok(&format!("skep service create -d --init --constraint node.role==worker {options} {IMAGE}"));
     }

@@ -10,11 +10,12 @@ use skep_http::json::{JsonBody, parse};
 use skep_http::query::Query;
 use skep_http::{ApiError, State};
 use skep_images::credentials::{Credentials, RegistryAccess};
+use skep_images::pull_error::PullError;
 use skep_manager_core::access::registry_logins;
 use skep_manager_core::managed_volumes::target;
 use skep_manager_core::routes::{self, dns};
 use skep_model::backup::Location;
-use skep_model::{Owner, SecretBytes, with_causes};
+use skep_model::{Owner, with_causes};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -28,8 +29,8 @@ pub(crate) struct ImageQuery {
 #[derive(Default, Serialize, Deserialize)]
 struct Order {
     image: String,
-    /// The user name and the password for the image's registry.
-    login: Option<(String, SecretBytes)>,
+    /// Whether the cluster has a login for the image's registry. Managers find it in their store, and workers do not get it.
+    has_login: bool,
     /// The path of the backup target, if it is on this node.
     backup_directory: Option<String>,
 }
@@ -39,15 +40,14 @@ pub(crate) async fn all(
     Query(ImageQuery { image }): Query<ImageQuery>,
 ) -> Result<Json<Vec<Finding>>, ApiError> {
     let tables = state.swarm.manager().await?.read().await?;
-    let login =
-        registry_logins::for_image(&tables, Owner::Cluster, &image).map(|login| (login.username, login.password));
+    let has_login = registry_logins::for_image(&tables, Owner::Cluster, &image).is_some();
     let nodes = super::sorted_nodes(&tables);
     let asked = nodes.iter().map(|node| {
         let backup_directory = match target(&tables).map(|target| &target.location) {
             Some(Location::Directory { node: id, path }) if *id == node.id => Some(path.clone()),
             Some(Location::Directory { .. } | Location::S3(_)) | None => None,
         };
-        let order = Order { image: image.clone(), login: login.clone(), backup_directory };
+        let order = Order { image: image.clone(), has_login, backup_directory };
         let state = &state;
         async move { super::ask::<Vec<Finding>>(state, node, "/skep/v1/checks/services/local", &order).await }
     });
@@ -64,15 +64,23 @@ pub(crate) async fn all(
 }
 
 pub(crate) async fn local(state: State, body: JsonBody) -> Result<Json<Vec<Finding>>, ApiError> {
-    let Order { image, login, backup_directory } = parse(&body)?;
-    let credentials =
-        login.map_or(Credentials::Anonymous, |(username, password)| Credentials::Basic { username, password });
-    let access = RegistryAccess::unrestricted(credentials);
-    let pulling =
-        async { state.engine.images().transfer().try_pull(&image, &access).await.map_err(|error| with_causes(&error)) };
+    let Order { image, has_login, backup_directory } = parse(&body)?;
+    let tables = state.swarm.manager().await.ok().map(|manager| manager.stale_view());
+    let login = tables.as_ref().and_then(|tables| registry_logins::for_image(tables, Owner::Cluster, &image));
+    let lacks_login = has_login && login.is_none();
+    let access = RegistryAccess::unrestricted(login.map_or(Credentials::Anonymous, |login| Credentials::Basic {
+        username: login.username,
+        password: login.password,
+    }));
+    let pull = finding(format!("{} of {image}", if lacks_login { "registry" } else { "pull" }), async {
+        match state.engine.images().transfer().try_pull(&image, &access).await {
+            // The refusal shows that the node reaches the registry.
+            Err(PullError::NotFound { .. }) if lacks_login => Ok(()),
+            result => result.map_err(|error| with_causes(&error)),
+        }
+    });
 
     // Any manager may become the leader, which uses the other services.
-    let tables = state.swarm.manager().await.ok().map(|manager| manager.stale_view());
     let authority = OptionFuture::from(tables.as_ref().map(|tables| {
         let settings = routes::settings(tables).acme;
         finding("certificate authority".into(), async move {
@@ -97,8 +105,7 @@ pub(crate) async fn local(state: State, body: JsonBody) -> Result<Json<Vec<Findi
         },
     ));
 
-    let (pull, authority, provider, backups) =
-        tokio::join!(finding(format!("pull of {image}"), pulling), authority, provider, backups);
+    let (pull, authority, provider, backups) = tokio::join!(pull, authority, provider, backups);
     Ok(Json([Some(pull), authority, provider, backups].into_iter().flatten().collect()))
 }
 
