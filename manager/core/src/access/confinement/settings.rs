@@ -41,6 +41,8 @@ fn require_own(own: Owner, kind: &str, found: Option<(Owner, &String)>) -> Resul
 pub(super) fn check_network(spec: &NetworkSpec) -> Result<(), String> {
     let NetworkSpec { driver, ipam, ingress, name: _, labels: _, ipv6: _, internal: _, attachable: _ } = spec;
     refuse_if(*ingress || driver.name != "overlay", "is not a plain overlay network")?;
+    // The nodes of such a network accept packets on the VXLAN port, which has no authentication.
+    refuse_if(!spec.is_encrypted(), "is not encrypted")?;
     refuse_if(*ipam != Ipam { driver: ipam.driver.clone(), ..Ipam::default() }, "chooses its own subnet")
 }
 
