@@ -80,7 +80,9 @@ fn branch_sees_and_reaches_nothing_of_production_and_is_stopped_at_its_limits() 
     shop.fails(&format!("{exec} {fetch}"), "Connection refused");
     shop.ok("skep preview settings --address-add 10.77.0.0/24 --disk 5m");
     shop.awaits(&format!("{exec} {fetch}"), "PRODUCTION");
-    shop.ok(&format!("{exec} dd if=/dev/zero of=/data/large bs=1M count=8 || true"));
+    for file in ["/data/large", "/etc/hostname"] {
+        shop.ok(&format!("{exec} dd if=/dev/zero of={file} bs=1M count=3 || true"));
+    }
     shop.awaits("./ci why shop-preview-a", "was stopped\n  Cause: on node n1, it has used more than its 5");
     shop.awaits("skep volume ls | grep -c preview", "0");
     shop.awaits("echo \"[$(skep images -q | sort)]\"", &format!("[{}]", images.trim()));

@@ -73,11 +73,15 @@ pub fn usage(dir: &Path) -> u64 {
     sum(dir, |meta| if meta.is_dir() { 0 } else { meta.blocks() * 512 }).bytes
 }
 
-/// Like [`usage`], for a tree whose author may want to hide its size. Directories and empty files count as a block each.
-/// Returns `None` if the tree is too deep to be measured.
+/// Like [`usage`], for a tree or a single file whose author may want to hide its size. Directories and empty files count
+/// as a block each. Returns `None` if the tree is too deep to be measured.
 #[must_use]
-pub fn strict_usage(dir: &Path) -> Option<u64> {
-    let total = sum(dir, |meta| (meta.blocks() * 512).max(4096));
+pub fn strict_usage(path: &Path) -> Option<u64> {
+    let size = |meta: &fs::Metadata| (meta.blocks() * 512).max(4096);
+    if let Some(file) = fs::symlink_metadata(path).ok().filter(fs::Metadata::is_file) {
+        return Some(size(&file));
+    }
+    let total = sum(path, size);
     (!total.is_too_deep).then_some(total.bytes)
 }
 

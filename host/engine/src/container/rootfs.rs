@@ -255,6 +255,11 @@ impl ContainerDirs {
         Ok(self.etc_mounts(config.read_only))
     }
 
+    /// Returns the files on the host that the container writes through `/etc/hosts`, `/etc/hostname` and `/etc/resolv.conf`.
+    pub(crate) fn etc_files(&self) -> [PathBuf; 3] {
+        ETC_FILES.map(|name| self.data.join(name))
+    }
+
     /// Returns the mounts of `/etc/hosts`, `/etc/hostname` and `/etc/resolv.conf`.
     pub(crate) fn etc_mounts(&self, read_only: bool) -> Vec<FileMount> {
         let mount_dir = |name: &str| FileMount {

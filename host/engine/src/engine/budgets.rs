@@ -71,13 +71,14 @@ impl std::fmt::Debug for Budgets {
 struct Group {
     members: Vec<Arc<Container>>,
     allowed: ByteSize,
-    dirs: BTreeSet<PathBuf>,
+    /// The directories and files on the disk that the members can write.
+    paths: BTreeSet<PathBuf>,
 }
 
 impl Group {
     async fn used_bytes(&self) -> i64 {
-        let dirs = self.dirs.clone();
-        let measure = move || dirs.iter().map(|dir| disk::strict_usage(dir)).sum::<Option<u64>>();
+        let paths = self.paths.clone();
+        let measure = move || paths.iter().map(|path| disk::strict_usage(path)).sum::<Option<u64>>();
         tokio::task::spawn_blocking(measure).await.unwrap_or(Some(0)).map_or(i64::MAX, u64::cast_signed)
     }
 }
@@ -217,10 +218,11 @@ impl Budgets {
             let group = groups.entry(budget.group.clone()).or_default();
             // The last container has the current settings.
             group.allowed = budget.disk;
-            group.dirs.insert(writable_layer(&container));
+            group.paths.insert(writable_layer(&container));
+            group.paths.extend(container.dirs.etc_files());
             for mount in &config.mounts {
                 if let MountSource::Volume { name, .. } = &mount.source {
-                    group.dirs.insert(self.volumes.dir(name));
+                    group.paths.insert(self.volumes.dir(name));
                 }
             }
             group.members.push(container);
