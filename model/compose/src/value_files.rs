@@ -25,6 +25,9 @@ const DOTENV: &str = ".env";
 /// The endings of files such as `.env.example`, which have no values of production.
 const EXAMPLES: [&str; 9] = ["dev", "development", "test", "testing", "example", "sample", "template", "dist", PREVIEW];
 
+/// The last words of the names that editors and people give to the copy of a file, such as `prod.env.bak` or `.env copy`.
+const COPY_ENDINGS: [&str; 9] = ["backup", "bak", "bk", "copy", "old", "orig", "save", "swo", "swp"];
+
 /// The file selection for one application of a project. The default value selects all files, for the main application.
 #[derive(Clone, Debug, Default)]
 pub struct ValueFiles {
@@ -101,7 +104,7 @@ impl ValueFiles {
         self.name.as_ref().is_none_or(|name| has_ending(&Path::new(node.file()).with_extension(""), name))
     }
 
-    /// Returns whether a file has values of another application than `name`, or is a link to such a file.
+    /// Returns whether a file has values of another application than `name`, or is a copy of or a link to such a file.
     fn is_foreign(&self, reader: &dyn FileReader, name: &str, path: &Path) -> bool {
         let has_values = |path: &Path| {
             // The file of another environment, such as password.txt.staging.
@@ -109,7 +112,7 @@ impl ValueFiles {
             let is_example = EXAMPLES.iter().any(|ending| has_ending(path, ending));
             !has_ending(path, name) && (self.of_main.contains(path) || (is_dotenv(path) || is_sibling) && !is_example)
         };
-        has_values(path)
+        with_originals(path).any(|path| has_values(&path))
             || reader.is_symlink(path) && has_values(&reader.resolve_links(path))
             || reader.identity(path).is_some_and(|identity| self.identities.contains(&identity))
     }
@@ -121,8 +124,9 @@ impl ValueFiles {
         let is_own_file = has_ending(path, name);
         let is_own_setting = setting.map(|node| self.is_own_setting(node));
         // Production may read a file such as prod.env through `--env-file`, which the Compose files do not show.
-        let is_unknown =
-            setting.is_none() && has_ending(path, "env") && !self.usage.lock().files.contains(&self.relative(path));
+        let is_unknown = setting.is_none()
+            && with_originals(path).any(|path| has_ending(&path, "env"))
+            && !self.usage.lock().files.contains(&self.relative(path));
         let is_foreign = self.is_foreign(reader, name, path) || is_unknown && self.is_preview();
         let own = if is_own_file { path.to_owned() } else { path.with_added_extension(name) };
 
@@ -254,6 +258,25 @@ impl ValueFiles {
     fn record_shared(&self, path: &Path, reason: &str) {
         self.usage.lock().shared.insert(format!("file {}{reason}", self.relative(path)));
     }
+}
+
+/// Returns a path, and then the files of which it seems to be a copy: `.env.bak~`, `.env.bak` and `.env`.
+fn with_originals(path: &Path) -> impl Iterator<Item = PathBuf> {
+    std::iter::successors(Some(path.to_owned()), |copy| {
+        let original = original_name(copy.file_name()?.to_str()?).filter(|name| !name.is_empty())?;
+        Some(copy.with_file_name(original))
+    })
+}
+
+fn original_name(copy: &str) -> Option<&str> {
+    // Most editors append a tilde, and Emacs saves automatically to #FILE#.
+    if let Some(name) = copy.strip_suffix('~').or_else(|| copy.strip_prefix('#')?.strip_suffix('#')) {
+        return Some(name);
+    }
+    let (name, ending) = copy.rsplit_once(['.', '-', '_', ' ']).filter(|(_, ending)| COPY_ENDINGS.contains(ending))?;
+    // Vim hides its swap file, unless the original is hidden, too.
+    let is_hidden_by_vim = ending.starts_with("sw") && !is_dotenv(Path::new(name));
+    Some(name.strip_prefix('.').filter(|_| is_hidden_by_vim).unwrap_or(name))
 }
 
 fn is_dotenv(path: &Path) -> bool {

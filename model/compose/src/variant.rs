@@ -139,6 +139,19 @@ secrets: {file: {file: key}, variable: {environment: KEY}, external: {external: 
     }
 
     #[test]
+    fn preview_gets_no_copy_of_a_file_with_values() {
+        let preview = open(&[]).for_preview("a", "a.test", &[]).unwrap();
+        let gets =
+            |name| preview.variant.files.select(&*preview.host.files, &preview.dir.join(name)).unwrap().is_some();
+        for name in [".env~", "#.env#", ".env-old", ".env copy", ".envrc.bak~", "prod.env.orig", "key~", ".key.swp"] {
+            assert!(!gets(name), "{name}");
+        }
+        for name in ["index.html~", "app.env.ts", "key-utils.js", ".envoy", "~", ".bak"] {
+            assert!(gets(name), "{name}");
+        }
+    }
+
+    #[test]
     fn partial_env_file_extends_the_main_one_but_cannot_replace_it_in_a_mount() {
         let staging = open(&[(".env.staging", "KEY=${KEY}-2")]).with_environment("staging", &[]).unwrap();
         assert_eq!(staging.environment.get("KEY").unwrap(), "production-2");
