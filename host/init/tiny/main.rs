@@ -110,7 +110,9 @@ fn init(command: Vec<String>) -> ExitCode {
     let child = match Command::new(program).args(args).process_group(0).spawn() {
         Ok(child) => child,
         Err(error) => {
-            eprintln!("{program}: {error}");
+            // A whole command line that was given as the name can have a password, and viewers read the log.
+            let name = program.split([' ', '\t', '\n', '=']).next().unwrap_or_default();
+            eprintln!("{name}{}: {error}", if name == program { "" } else { "…" });
             return ExitCode::from(if error.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 });
         }
     };

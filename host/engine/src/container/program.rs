@@ -26,16 +26,31 @@ pub(crate) struct ProgramError {
 // Clients match on these messages, so they must be the same as Docker's.
 impl ProgramError {
     pub(super) fn not_found(program: &str) -> Self {
+        let (name, hint) = without_arguments(program);
         let reason = if program.contains('/') {
-            format!("exec: {program:?}: stat {program}: no such file or directory")
+            format!("exec: {name:?}: stat {name}: no such file or directory{hint}")
         } else {
-            format!("exec: {program:?}: executable file not found in $PATH")
+            format!("exec: {name:?}: executable file not found in $PATH{hint}")
         };
         Self { reason, code: CODE_NOT_FOUND }
     }
 
     pub(super) fn permission_denied(program: &str) -> Self {
-        Self { reason: format!("exec: {program:?}: permission denied"), code: CODE_NOT_EXECUTABLE }
+        let (name, _) = without_arguments(program);
+        Self { reason: format!("exec: {name:?}: permission denied"), code: CODE_NOT_EXECUTABLE }
+    }
+}
+
+/// Returns the part of a program's name that an error may quote, and a hint if that is not all of it.
+///
+/// A usual mistake makes a whole command line or `VARIABLE=VALUE` the name. That can have a password, and viewers and the
+/// receivers of alerts see the errors of tasks.
+fn without_arguments(program: &str) -> (String, &'static str) {
+    match program.split_inclusive(|char: char| char.is_whitespace() || char == '=').next() {
+        Some(start) if start.len() < program.len() => {
+            (format!("{start}…"), ": the first item of a command must only name the program, unless you use 'sh -c'")
+        }
+        Some(_) | None => (program.to_owned(), ""),
     }
 }
 
@@ -158,6 +173,18 @@ mod tests {
         File::create(dir.path().join("sh")).unwrap();
         let search_path = format!("{}:/bin", dir.path().display());
         assert_eq!(find("sh", search_path.as_ref()), Some("/bin/sh".into()));
+    }
+
+    #[test]
+    fn error_does_not_quote_a_command_line_that_was_taken_for_a_name() {
+        for (program, start) in [
+            ("redis-server --requirepass hunter2", r#"exec: "redis-server …": executable file not found in $PATH"#),
+            ("/bin/app postgres://app:hunter2@db", r#"exec: "/bin/app …": stat /bin/app …: no such file"#),
+            ("PASSWORD=hunter2", r#"exec: "PASSWORD=…""#),
+        ] {
+            let reason = validate(program, OsStr::new("/bin")).unwrap_err().reason;
+            assert!(reason.starts_with(start) && !reason.contains("hunter2"), "{reason}");
+        }
     }
 
     #[test]
