@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use skep_model::condition::ConditionKind;
-use skep_model::{Node, NodeId, NodeState, Timestamp};
+use skep_model::{Node, NodeId, NodeRole, NodeState, Timestamp};
 use skep_tables::{Tables, Transaction};
 
 use crate::outcome::{ControlError, Outcome};
@@ -42,8 +42,8 @@ pub(crate) fn can_serve(node: &Node) -> bool {
 
 /// Returns the addresses that DNS records get for each node with a proxy.
 ///
-/// These are the addresses that an admin has set, or else one public IPv4 address of its interfaces. If no node has
-/// either, the cluster is private, and each node has the address that it uses in the cluster.
+/// These are the addresses that an admin has set, or else one public IPv4 address of its interfaces. In a private
+/// cluster, each node has the address that it uses in the cluster.
 #[must_use]
 pub fn of_proxies(tables: &Tables) -> BTreeMap<NodeId, BTreeSet<IpAddr>> {
     let nodes: Vec<_> = routes::proxies(tables).filter_map(|proxy| tables.nodes.get(proxy.node)).collect();
@@ -52,11 +52,20 @@ pub fn of_proxies(tables: &Tables) -> BTreeMap<NodeId, BTreeSet<IpAddr>> {
 
 /// Like [`of_proxies`], for any nodes.
 pub fn of_nodes<'a>(nodes: impl Iterator<Item = &'a Node> + Clone) -> BTreeMap<NodeId, BTreeSet<IpAddr>> {
-    let public: BTreeMap<_, _> = nodes.clone().map(|node| (node.id, public_of(node))).collect();
-    if public.values().any(|addresses| !addresses.is_empty()) {
-        return public;
+    if expects_visitors_from_internet(nodes.clone()) {
+        return nodes.map(|node| (node.id, public_of(node))).collect();
     }
     nodes.map(|node| (node.id, node.status.addr.parse().into_iter().collect())).collect()
+}
+
+/// Returns whether an admin has set an address, or a manager or most of the nodes have a public one.
+///
+/// Only the nodes with such an address then get visitors. A single worker must not bring that about, whether its address
+/// is true or not.
+fn expects_visitors_from_internet<'a>(nodes: impl Iterator<Item = &'a Node> + Clone) -> bool {
+    let public = Vec::from_iter(nodes.clone().filter(|node| !public_of(node).is_empty()));
+    let decides_alone = |node: &&Node| !node.public_addresses.is_empty() || node.role() == NodeRole::Manager;
+    public.iter().any(decides_alone) || 2 * public.len() > nodes.count()
 }
 
 fn public_of(node: &Node) -> BTreeSet<IpAddr> {

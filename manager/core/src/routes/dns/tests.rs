@@ -45,6 +45,20 @@ fn private_addresses_are_only_published_if_no_node_has_a_public_one() {
 }
 
 #[test]
+fn one_worker_with_a_public_address_does_not_get_all_visitors_of_a_private_cluster() {
+    for (public, expected) in [(&[3_u8][..], &[1, 2, 3][..]), (&[2, 3], &[12, 13]), (&[1], &[11])] {
+        let mut site = Site::new(1);
+        site.connect_dns();
+        for &number in public {
+            site.world
+                .node(number.into(), |node| node.description.addresses = [[203, 0, 113, 10 + number].into()].into());
+        }
+        site.pass(1);
+        assert_eq!(site.in_dns(), expected);
+    }
+}
+
+#[test]
 fn foreign_records_are_only_replaced_after_they_were_adopted() {
     let mut site = Site::new(3);
     site.point_by_hand(&[2]);
