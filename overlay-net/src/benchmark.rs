@@ -63,7 +63,7 @@ impl BenchmarkCluster {
                 control_port: None,
                 encryption: skep_model::cluster::OverlayEncryption::WireGuard,
                 node_key: None,
-is_down: false,
+                is_down: false,
             }));
         }
         let mut addresses = (u32::from(gateway) + 1..).map(Ipv4Addr::from);
@@ -91,7 +91,7 @@ is_down: false,
                     own_targets: skep_model::target::Targets::new(),
                     readiness: None,
                     is_replaced: false,
-last_resort: None,
+                    last_resort: None,
                 }));
             }
             many.add(NetworkObject::Service(OverlayService {

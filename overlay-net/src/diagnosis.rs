@@ -122,7 +122,7 @@ mod tests {
             control_port: None,
             encryption: skep_model::cluster::OverlayEncryption::WireGuard,
             node_key: None,
-is_down: false,
+            is_down: false,
         };
         let objects = [(NetworkObjectKey::Peer(node), NetworkObject::Peer(peer))].into();
         let report = TunnelStatus {

@@ -265,7 +265,7 @@ mod tests {
             own_targets: Targets::new(),
             readiness: None,
             is_replaced: false,
-last_resort: None,
+            last_resort: None,
         })
     }
 
@@ -413,7 +413,7 @@ last_resort: None,
                     own_targets: Targets::new(),
                     readiness: None,
                     is_replaced: false,
-last_resort: None,
+                    last_resort: None,
                 })
             });
         let attachment = (id(), node(), any_address(), vec(any_name(), 0..2));
@@ -462,7 +462,7 @@ last_resort: None,
             control_port: None,
             encryption: skep_model::cluster::OverlayEncryption::WireGuard,
             node_key: None,
-is_down: false,
+            is_down: false,
         })
     }
 

@@ -45,7 +45,8 @@ impl UnresponsiveNodes {
             silent.filter_map(|report| Some((report.node, *serving.get(&report.node)?)))
         };
         let is_isolated = reports.iter().all(|report| report.silence_secs >= REPORT_SECS);
-        let answering = reports.iter().filter(|report| report.silence_secs < SILENCE_SECS_MAX).map(|report| report.node);
+        let answering =
+            reports.iter().filter(|report| report.silence_secs < SILENCE_SECS_MAX).map(|report| report.node);
         let is_down = |&node: &NodeId| matches!(objects.get(&NetworkObjectKey::Peer(node)), Some(NetworkObject::Peer(peer)) if peer.is_down);
         Self {
             only_down_for_leader: answering.filter(is_down).collect(),
@@ -83,7 +84,7 @@ mod tests {
                 own_targets: skep_model::target::Targets::new(),
                 readiness: None,
                 is_replaced: false,
-last_resort: None,
+                last_resort: None,
             })
         };
         let objects = [task(1, true), task(2, false), task(3, true)].map(|object| (object.key(), object)).into();

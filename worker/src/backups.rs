@@ -63,7 +63,7 @@ impl Backups {
 
     async fn perform(&self, action: Action, context: &WorkContext) -> Result<WorkOutput, WorkError> {
         match action {
-            Action::BackUp { repository, copies, consistency, before, after } => {
+            Action::BackUp { repository, copies, consistency, before, after, .. } => {
                 // This also shows whether the target works, before the service is disturbed.
                 let result = match find_finished(context, &repository, copies.iter().map(|it| &it.1)).await {
                     Ok(Some(output)) => Ok(output),
@@ -102,6 +102,7 @@ impl Backups {
             Action::TestCommand(hook) => hooks::run_test(context, &hook).await.map(|()| WorkOutput::default()),
             Action::Send { .. }
             | Action::Receive { .. }
+            | Action::Duplicate { .. }
             | Action::Adopt(_)
             | Action::RunOnHost(_)
             | Action::Reboot(_)

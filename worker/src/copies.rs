@@ -101,7 +101,11 @@ impl CopyKeeper {
 
     /// Returns whether an operation is replacing this node's copy of a volume.
     pub(crate) fn is_being_replaced(&self, volume: &str) -> bool {
-        self.orders.borrow().iter().flat_map(|orders| orders.iter()).any(|order| order.volume == volume && order.is_being_replaced)
+        self.orders
+            .borrow()
+            .iter()
+            .flat_map(|orders| orders.iter())
+            .any(|order| order.volume == volume && order.is_being_replaced)
     }
 
     /// Stops the tasks whose last writes the leader wants before a shutdown, and waits until it has them.
@@ -115,12 +119,17 @@ impl CopyKeeper {
 
         let is_awaited = |mount: &ContainerMount| matches!(&mount.source, MountSource::Volume { name, .. } if volumes.contains(name));
         for container in self.engine.containers().list() {
-            let is_running_task = container.config.labels.contains_key(TASK_ID_LABEL) && matches!(container.state, ContainerState::Running(_));
+            let is_running_task = container.config.labels.contains_key(TASK_ID_LABEL)
+                && matches!(container.state, ContainerState::Running(_));
             if is_running_task
                 && container.config.mounts.iter().any(is_awaited)
                 && let Err(error) = self.engine.containers().signal_shutdown(&container.id).await
             {
-                tracing::warn!(task = container.config.name, error = with_causes(&error), "cannot stop a task before the others");
+                tracing::warn!(
+                    task = container.config.name,
+                    error = with_causes(&error),
+                    "cannot stop a task before the others"
+                );
             }
         }
         drop(orders.wait_for(|orders| awaited(orders).is_empty()).await);
@@ -324,7 +333,10 @@ impl CopyKeeper {
             Change::Create => volumes.create(new_volume(order)).map(drop),
             Change::Seed => unreachable!("`fill_from_seeds` makes this change"),
             Change::SetDirectory(directory) => copies.set_directory(&order.volume, directory),
-            Change::SetAside { volume, copy } => copies.set_aside(volume, *copy),
+            Change::SetAside { volume, copy } => copies.set_aside(volume, *copy).inspect(|()| {
+                self.schedule().handle_work(*copy, Instant::now());
+                self.rescheduled.notify_one();
+            }),
             Change::PutInPlace => copies.put_in_place(order.id, &order.volume),
             Change::Delete => copies.delete(order.id),
             Change::RemoveTombstone => copies.remove_tombstone(order.id),
@@ -366,13 +378,15 @@ impl CopyKeeper {
         let engine = self.engine.clone();
         let observer = UntilCancelled(stop.clone());
         let measure = move || {
-            let (_, dir) = engine.volumes().copies().find(copy)?;
+            let (volume, dir) = engine.volumes().copies().find(copy)?;
             let log = |error: &CopyError| tracing::debug!(%copy, error = with_causes(error), "cannot measure a copy of a volume");
-            skep_volume_copy::disk_usage(&dir, &observer).inspect_err(log).ok()
+            skep_volume_copy::disk_usage(&dir, &observer).inspect_err(log).ok().map(|size| (size, volume.is_some()))
         };
-        if let Ok(Some(size)) = spawn_blocking(measure).await {
+        if let Ok(Some((size, is_in_use))) = spawn_blocking(measure).await {
             self.sizes.send_if_modified(|reported| {
-                let has_changed = sizes::is_worth_reporting(reported.get(&copy).copied(), size);
+                // People choose between the other copies by their exact sizes.
+                let old = reported.get(&copy).copied();
+                let has_changed = if is_in_use { sizes::is_worth_reporting(old, size) } else { old != Some(size) };
                 if has_changed {
                     reported.insert(copy, size);
                 }

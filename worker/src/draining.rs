@@ -168,7 +168,7 @@ mod tests {
                 own_targets: BTreeMap::new(),
                 readiness,
                 is_replaced: false,
-last_resort: None,
+                last_resort: None,
             });
             let objects = [(other.key(), other)].into();
             assert_eq!(Peers::new(&task, &objects, &BTreeSet::new()).has_other_task, expected);

@@ -128,7 +128,8 @@ mod tests {
     fn restarts_follow_the_policy_and_slow_down() {
         assert_eq!(delays(|_| {}, 1, &[1, 1, 1, 1, 60, 1]), [5, 5, 10, 20, 5, 5]);
         let limited = |task: &mut Task| {
-            let policy = RestartPolicy { condition: RestartCondition::OnFailure, max_attempts: Some(2), ..Default::default() };
+            let policy =
+                RestartPolicy { condition: RestartCondition::OnFailure, max_attempts: Some(2), ..Default::default() };
             Arc::make_mut(&mut task.spec).restart_policy = Some(policy);
         };
         assert_eq!(delays(limited, 1, &[1, 1, 1]), [5, 5]);

@@ -665,7 +665,8 @@ impl TaskRunner {
             return self.report_end(state).await;
         }
 
-        let is_alone = self.leader.stays_away_for(delay).await && self.desired.has_changed().is_ok_and(|is_new| !is_new);
+        let is_alone =
+            self.leader.stays_away_for(delay).await && self.desired.has_changed().is_ok_and(|is_new| !is_new);
         match self.engine.containers().inspect(&self.name()).map(|container| container.state) {
             Ok(ContainerState::Exited(_)) if is_alone => {
                 self.restarts.record(exited_at, Instant::now());
@@ -680,9 +681,12 @@ impl TaskRunner {
     /// Returns whether no other node can mount the task's volumes, and no operation is replacing them.
     fn is_only_user_of_storage(&self) -> bool {
         let node = self.template_node();
-        let Ok(spec) = self.task.spec.container.expanded(&TemplateContext::new(&self.task, &node)) else { return false };
+        let Ok(spec) = self.task.spec.container.expanded(&TemplateContext::new(&self.task, &node)) else {
+            return false;
+        };
         let is_local = |name: &str| {
-            self.engine.volumes().get(name).is_ok_and(|volume| !volume.has_device()) && !self.copies.is_being_replaced(name)
+            self.engine.volumes().get(name).is_ok_and(|volume| !volume.has_device())
+                && !self.copies.is_being_replaced(name)
         };
         let is_named_volume = |mount: &&Mount| mount.kind == MountKind::Volume && !mount.source.is_empty();
         // A directory of the host may be a network share, unless the task is tied to this node.

@@ -3,12 +3,15 @@
 
 mod adoption;
 mod context;
+mod joint_pause;
 mod reboot;
 mod streams;
 mod transfer;
 mod writers;
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::convert::Infallible;
 use std::fmt;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -29,6 +32,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use self::joint_pause::PauseChannel;
 use self::transfer::CopyReceiver;
 use crate::copies::CopyKeeper;
 use crate::images::{ImagePeerFinder, ImagePuller};
@@ -71,7 +75,7 @@ struct ListedWork {
     context: WorkContext,
     /// The node that may open streams for this work, and the queue for them.
     client: Option<(NodeId, mpsc::Sender<Box<dyn PeerStream>>)>,
-    /// The encoded result, once the work has ended.
+    /// The encoded result, once the work has ended, or else the latest report about its pause.
     result: Option<Vec<u8>>,
     /// Whether the result was sent in the current session.
     is_reported: bool,
@@ -166,7 +170,12 @@ impl VolumeWork {
         }
         self.0.copies.set_orders(copies);
         for work in work {
-            listed.entry(work.id).or_insert_with(|| self.start(work));
+            match listed.entry(work.id) {
+                Entry::Occupied(entry) => pass_pause_order(&entry.get().context, &work.action),
+                Entry::Vacant(entry) => {
+                    entry.insert(self.start(work));
+                }
+            }
         }
         drop(listed);
         self.0.new_orders.send_replace(());
@@ -174,15 +183,18 @@ impl VolumeWork {
 
     fn start(&self, Work { id, action }: Work) -> ListedWork {
         let (queue, incoming) = mpsc::channel(WAITING_STREAMS_MAX);
+        let cancelled = self.0.stop.child_token();
         let context = WorkContext {
             id,
             engine: self.0.engine.clone(),
-            cancelled: self.0.stop.child_token(),
+            pause: Arc::new(PauseChannel::new(cancelled.clone())),
+            cancelled,
             copies: self.0.copies.clone(),
             peers: self.0.peers.clone(),
             progress: watch::Sender::default(),
             incoming: Arc::new(incoming.into()),
         };
+        pass_pause_order(&context, &action);
         let client = match action {
             Action::Send { to: node, .. } | Action::ServeRepository { client: node, .. } => Some((node, queue)),
             _ => None,
@@ -190,11 +202,25 @@ impl VolumeWork {
         let this = self.clone();
         let own = context.clone();
         self.0.tasks.spawn(async move {
-            let outcome = AssertUnwindSafe(this.perform_with_generations(action, &own)).catch_unwind().await;
+            let outcome = tokio::select! {
+                outcome = AssertUnwindSafe(this.perform_with_generations(action, &own)).catch_unwind() => outcome,
+                never = this.forward_pause_reports(&own) => match never {},
+            };
             let crashed = |_| Err(WorkError { message: "the work has crashed".into(), is_temporary: false });
-            this.finish(&own, outcome.unwrap_or_else(crashed));
+            this.report(&own, outcome.unwrap_or_else(crashed));
         });
         ListedWork { context, client, result: None, is_reported: false }
+    }
+
+    async fn forward_pause_reports(&self, context: &WorkContext) -> Infallible {
+        let mut reports = context.pause.report.subscribe();
+        loop {
+            let pause_report = *reports.borrow_and_update();
+            if pause_report.is_some() {
+                self.report(context, Ok(WorkOutput { pause_report, ..WorkOutput::default() }));
+            }
+            reports.changed().await.expect("the context has the sender");
+        }
     }
 
     /// Checks the generations of the copies that work reads, and raises those of the copies that it has used.
@@ -205,6 +231,7 @@ impl VolumeWork {
             Action::Receive { copies, .. } => (Vec::new(), copies.clone()),
             Action::Restore { copies, .. } => (Vec::new(), copies.iter().map(|(copy, _)| *copy).collect()),
             Action::Adopt(work) => (Vec::new(), work.copies.iter().map(|(copy, _)| *copy).collect()),
+            Action::Duplicate { to, .. } => (Vec::new(), vec![*to]),
             _ => (Vec::new(), Vec::new()),
         };
         self.0.copies.require_latest(&read)?;
@@ -227,6 +254,7 @@ impl VolumeWork {
             Action::BackUp { copies, .. } => copies.iter().map(|(copy, _)| *copy).collect(),
             Action::Restore { copies, .. } => copies.iter().map(|(copy, _)| *copy).collect(),
             Action::Adopt(work) => work.copies.iter().map(|(copy, _)| *copy).collect(),
+            Action::Duplicate { from, to } => vec![*from, *to],
             _ => Vec::new(),
         };
         let Some(_claim) = context.cancelled.run_until_cancelled(self.0.copies.claim(claimed)).await else {
@@ -238,6 +266,7 @@ impl VolumeWork {
                 Ok(WorkOutput::default())
             }
             Action::Receive { from, copies, images } => self.0.receiver.receive(context, &from, &copies, &images).await,
+            Action::Duplicate { from, to } => transfer::duplicate(context, from, to).await,
             Action::Adopt(work) => self.0.adopter.run(context, &work).await.map(|()| WorkOutput::default()),
             Action::RunOnHost(command) => self.0.rebooter.run(context, &command).await.map(|()| WorkOutput::default()),
             Action::Install { digest, unlock_key } => {
@@ -251,8 +280,8 @@ impl VolumeWork {
         }
     }
 
-    /// Stores the result of work, unless the work was cancelled or only serves another node.
-    fn finish(&self, context: &WorkContext, mut outcome: Result<WorkOutput, WorkError>) {
+    /// Queues the result of work for the leader, unless the work was cancelled or only serves another node.
+    fn report(&self, context: &WorkContext, mut outcome: Result<WorkOutput, WorkError>) {
         let mut listed = self.listed();
         let work =
             listed.get_mut(&context.id).filter(|work| work.client.is_none() && !context.cancelled.is_cancelled());
@@ -261,6 +290,7 @@ impl VolumeWork {
             message.truncate(message.floor_char_boundary(MESSAGE_LEN_MAX));
         }
         work.result = Some(encoding::encode(&WorkResult { id: context.id, outcome }));
+        work.is_reported = false;
         self.0.new_result.notify_one();
     }
 
@@ -281,5 +311,11 @@ impl VolumeWork {
             }
             self.0.new_result.notified().await;
         }
+    }
+}
+
+fn pass_pause_order(context: &WorkContext, action: &Action) {
+    if let Action::BackUp { pause, .. } = action {
+        context.pause.order.send_replace(*pause);
     }
 }

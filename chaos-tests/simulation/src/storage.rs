@@ -251,6 +251,7 @@ impl Storage {
             }
             Action::BackUp { copies, .. } => output.backups.push(self.store(self.read(node, copies[0].0))),
             Action::BackUpCluster { .. } => output.backups.push(self.store(0)),
+            Action::Duplicate { from, to } => self.fill(node, to, self.read(node, from)),
             Action::TestCommand(_)
             | Action::Adopt(_)
             | Action::RunOnHost(_)

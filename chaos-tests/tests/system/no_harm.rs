@@ -41,7 +41,9 @@ fn only_task_serves_without_its_daemon_and_is_restarted_without_a_leader() {
     let cluster = TestCluster::swarm(2, 1);
     cluster.hosts().for_each(Host::import_busybox);
     let [manager, worker] = [1, 2].map(|number| terminal(cluster.host(number)));
-    let on = |node| format!("deploy: {{placement: {{constraints: [node.hostname=={node}]}}, restart_policy: {{delay: 1s}}}}");
+    let on = |node| {
+        format!("deploy: {{placement: {{constraints: [node.hostname=={node}]}}, restart_policy: {{delay: 1s}}}}")
+    };
     let serve = "cp /run/secrets/word /data/index.html; exec httpd -f -p 8000 -h /data";
     let compose = format!(
         "services:
@@ -98,4 +100,51 @@ volumes: {{data: {{x-standby: {{every: 10m, failover: {{max-loss: 1h}}}}}}}}"
     home.ok(&["shutdown", "--data-root", &data, "--exec-root", &run]);
     home.power().cut();
     manager.awaits("skep exec $(skep ps -q) cat /data/log", "order\nstopped");
+}
+
+#[test]
+fn volumes_of_an_application_come_back_from_one_moment_and_every_copy_can_be_read() {
+    require_root!();
+    let cluster = TestCluster::swarm(2, 1);
+    cluster.hosts().for_each(Host::import_busybox);
+    let [manager, worker] = [1, 2].map(|number| terminal(cluster.host(number)));
+    let clock = "tail -1 /data/clock >/found; while :; do cut -d. -f1 /proc/uptime >>/data/clock; sleep 0.1; done";
+    let service = |volume, label| {
+        format!(
+            "{{{SERVER}, command: [sh, -c, '{clock}'], volumes: ['{volume}:/data'], stop_grace_period: 0s, \
+             deploy: {{placement: {{constraints: [node.labels.{label}==yes]}}, update_config: {{monitor: 100ms}}}}}}"
+        )
+    };
+    // The files only get to their pause once the test lets them.
+    let before = "touch /waits; until test -e /go; do sleep 0.1; done";
+    let compose = format!(
+        "services: {{db: {}, web: {}}}\nvolumes: {{rows: {{}}, files: {{x-backup: {{before: '{before}'}}}}}}",
+        service("rows", "db"),
+        service("files", "web")
+    );
+    manager.write("compose.yaml", &compose);
+    manager.ok("skep node update --label-add web=yes n1; skep node update --label-add db=yes n2");
+    manager.ok("skep up && skep backup init $PWD/backups && skep backup now -d");
+    manager.awaits("skep exec web ls /waits", "/waits");
+    let late = manager.ok("skep exec db sh -c 'sleep 3; tail -1 /data/clock'").trim().parse::<u64>().unwrap();
+    manager.ok("skep exec web touch /go");
+    manager.awaits("skep backup ls | grep -c 'shop_\\(rows\\|files\\)'", "2");
+
+    let id = manager.ok("skep restore rows --format '{{.ID}}'");
+    let output = manager.ok(&format!("skep restore -p shop --from {} --yes 2>&1", id.trim()));
+    assert!(output.contains("Restored shop_files") && !output.contains("one pause"), "{output}");
+    let found = |name: &str| manager.ok(&format!("skep exec {name} cat /found")).trim().parse::<u64>().unwrap();
+    assert!(found("db") >= late && found("web") >= late, "the database was captured before the files were ready");
+
+    // Each replaced copy has its own ID, and becomes a volume without disturbing the service.
+    let container = worker.ok("skep ps -q");
+    let ids = manager.ok("skep restore -p shop --format '{{.Kind}} {{.ID}}' | grep ^trash | cut -d' ' -f2 | uniq");
+    assert_eq!(ids.lines().count(), 2, "{ids}");
+    manager.ok("skep restore rows --from trash --as replaced");
+    worker.ok("skep run --rm -v replaced:/old busybox test -s /old/clock");
+
+    // The database cannot start anywhere else, so a mistake in its node's labels leaves it running.
+    manager.ok("skep node update --label-rm db n2");
+    manager.awaits("skep why db | xargs", "no longer satisfies node.labels.db==yes");
+    assert_eq!(worker.ok("skep ps -q"), container);
 }

@@ -223,11 +223,13 @@ fn only_task_that_fills_the_disk_is_paused_and_keeps_its_files() {
         "skep run -d --name plain --init --health-cmd true --health-interval 200ms -v kept:/kept busybox sleep 999",
     );
     shell.ok("skep exec plain fallocate -l 150M /large; skep service create --update-monitor 1s --name hog --init busybox sleep 999");
-    let fill = "skep exec hog sh -c 'mkdir -p /app/uploads; cd /app/uploads; echo cat >photo; fallocate -l 1G video' || true";
+    let fill =
+        "skep exec hog sh -c 'mkdir -p /app/uploads; cd /app/uploads; echo cat >photo; fallocate -l 1G video' || true";
     shell.ok(fill);
     shell.awaits("skep why | xargs", "which writes to /app/uploads outside of volumes");
     shell.awaits("skep why | xargs", "It writes to /app/uploads, which is in no volume");
-    let follow = |start: &str| shell.ok(&format!("$(skep why --format json | grep -o \"skep --node n1 {start} [^']*\")"));
+    let follow =
+        |start: &str| shell.ok(&format!("$(skep why --format json | grep -o \"skep --node n1 {start} [^']*\")"));
     follow("cp");
     shell.prints("cat rescued/photo; rm -r rescued", "cat");
 

@@ -133,6 +133,7 @@ fn print_summary(summary: &ClusterRestoreSummary) -> anyhow::Result<()> {
     for name in &summary.unfinished_updates {
         warn(format!("service {name} was being updated: all its tasks start with the new settings"));
     }
+    summary.warnings.iter().cloned().for_each(warn);
     summary.route_constraint.iter().for_each(|text| warn(format!("routes wait for a node that satisfies {text}")));
     Ok(())
 }

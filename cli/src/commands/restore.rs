@@ -50,7 +50,7 @@ pub(crate) struct RestoreArgs {
     #[command(flatten)]
     format: OutputArg,
     /// Create a new volume instead of replacing the data
-    #[arg(long = "as", value_name = "NEW", value_parser = NonEmptyStringValueParser::new(), help_heading = FOR_BACKUPS)]
+    #[arg(long = "as", value_name = "NEW", value_parser = NonEmptyStringValueParser::new())]
     new_name: Option<String>,
     /// Do not restore the other volumes that its tasks write to. A database may not start on such a mixture
     #[arg(long, help_heading = FOR_BACKUPS)]
@@ -177,23 +177,39 @@ async fn restore(
         return backups::restore(client, request, args).await;
     }
 
-    let is_chosen = |source: &&Source| kind.map_or_else(|| source.id.starts_with(choice), |kind| source.kind == kind);
+    let is_chosen = |source: &&Source| kind.map_or_else(|| source.has_id(choice), |kind| source.kind == kind);
     let chosen = Vec::from_iter(sources.iter().filter(is_chosen));
     let Some(first) = chosen.first() else { bail!("no copy matches {choice}: 'skep restore' lists them") };
+    // One command can put several copies into the trash.
+    let is_one_entry = first.trash_id.is_some() && chosen.iter().all(|source| source.trash_id == first.trash_id);
+    let allows_several =
+        is_one_entry || matches!(kind, Some(SourceKind::Disk | SourceKind::Standby | SourceKind::Trash));
     ensure!(
-        matches!(kind, Some(SourceKind::Disk | SourceKind::Standby | SourceKind::Trash))
-            || chosen.iter().all(|source| source.id == first.id),
+        chosen.len() == 1 || allows_several && args.new_name.is_none(),
         "more than one copy matches {choice}: leave out --from to list them, and choose one by its ID"
     );
+    if first.kind != SourceKind::Backup && args.new_name.is_some() {
+        let copy = if first.kind == SourceKind::Standby { "standby".to_owned() } else { first.id.clone() };
+        return backups::restore(client, RestoreRequest { volume: Some(first.volume.clone()), copy, ..request }, args)
+            .await;
+    }
     ensure!(
-        first.kind == SourceKind::Backup || args.new_name.is_none() && args.on.is_none() && !args.only,
-        "--as, --on and --only work with backups only"
+        first.kind == SourceKind::Backup || args.on.is_none() && !args.only,
+        "--on and --only work with backups only"
     );
     let volumes = Vec::from_iter(BTreeSet::from_iter(chosen.iter().map(|source| source.volume.clone())));
     if kind == Some(SourceKind::Standby) {
         warn_about_skipped_volumes(client, &scope, &volumes, "standby copy").await?;
     }
     match first.kind {
+        // For an application, the ID stands for all backups of the same moment.
+        SourceKind::Backup if matches!(scope, Scope::Application(_)) && !first.joint_pause.is_empty() => {
+            let together = Vec::from_iter(sources.iter().filter(|source| source.joint_pause == first.joint_pause));
+            let restored = Vec::from_iter(together.iter().map(|source| source.volume.clone()));
+            warn_about_skipped_volumes(client, &scope, &restored, "backup of that moment").await?;
+            let backups = together.iter().map(|source| source.id.clone()).collect();
+            backups::restore(client, RestoreRequest { backups, ..request }, args).await
+        }
         SourceKind::Backup => {
             let request = RestoreRequest { volume: Some(first.volume.clone()), backup: first.id.clone(), ..request };
             backups::restore(client, request, args).await
@@ -202,7 +218,7 @@ async fn restore(
         SourceKind::Standby | SourceKind::Outdated => copies::promote(client, &first.volume, &first.id, args).await,
         SourceKind::Trash => {
             // Without an ID, the leader prefers the data to its standby copy, and refuses any other choice.
-            let id = if kind.is_some() { String::new() } else { first.id.clone() };
+            let id = if kind.is_some() { String::new() } else { choice.to_owned() };
             copies::recover(client, RecoverRequest { volumes, id, force: args.discard_data }, args).await
         }
         SourceKind::Disk => copies::accept(client, volumes, args).await,

@@ -8,6 +8,7 @@
 //! - `split` explains how to join the copies of a volume that should have only one.
 //! - `commands` and `schedule` create operations. `start` and `steps` carry them out.
 //! - `backup_plans` and `backup_sets` decide when backups are made, of what, and for how long they stay.
+//! - `joint_pause` captures all volumes of an application at one moment. `restores` checks a restore beforehand.
 //! - `trash` keeps what was removed or replaced. `reverted` notices disks that have returned to an earlier state.
 //! - `directories` places the volumes that stand for a project's directory, and `rename` renames volumes.
 //! - `orders` tells the nodes what to do, and stores their results. `relay` keeps credentials away from workers.
@@ -28,6 +29,7 @@ mod failed_restore;
 pub(crate) mod findings;
 mod group;
 pub(crate) mod holds;
+mod joint_pause;
 mod last_writes;
 mod migrations;
 pub(crate) mod mounts;
@@ -39,6 +41,7 @@ mod readings;
 mod relay;
 pub(crate) mod rename;
 pub(crate) mod rescue;
+mod restores;
 pub(crate) mod reverted;
 mod schedule;
 pub(crate) mod split;
@@ -58,9 +61,11 @@ pub use commands::{
     recovered_copies, restored_backups,
 };
 pub use group::policies;
+pub use joint_pause::skew_warnings;
 pub(crate) use problems::problems;
 pub use problems::{backup_note, empty_start_warnings};
 pub use readings::pause_note;
+pub use restores::{disk_warning, restore_warnings};
 pub use reverted::{lacks_directory, reverted_to, unknown_copies};
 pub(crate) use schedule::failover_after_loss;
 

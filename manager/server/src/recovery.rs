@@ -9,6 +9,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use skep_manager_core::managed_volumes::{disk_warning, skew_warnings};
 use skep_model::application::{ReleaseFailure, ReleaseState};
 use skep_model::backup::{Attempt, Backup};
 use skep_model::build_settings::BuildSettings;
@@ -18,6 +19,7 @@ use skep_model::managed_volume::CopyState;
 use skep_model::schedule::RunState;
 use skep_model::service::UpdateState;
 use skep_model::task::Slot;
+use skep_model::units::ByteSize;
 use skep_model::volume_operation::{Request, RestoredVolume};
 use skep_model::{
     Application, BackupTarget, Certificate, Cluster, ClusterSpec, CsiVolume, Extensible, ManagedVolume, Node, NodeId,
@@ -131,6 +133,8 @@ pub struct RecoveryReport {
     pub unfinished_updates: BTreeSet<String>,
     /// A constraint in the settings for routes that keeps the first node from serving them.
     pub route_constraint: Option<String>,
+    /// The warnings about the restores of the volumes.
+    pub warnings: Vec<String>,
 }
 
 impl Recovery {
@@ -183,6 +187,7 @@ impl Recovery {
         services.iter().for_each(|service| report.add_service(service, node));
         reset_services(&mut services, self.now, &mut report);
         let operations = self.operations(&volumes, &mut report);
+        report.check_restores(&volumes, node);
         let target = BackupTarget {
             cluster_backups: self.listing.into_iter().filter(|backup| backup.volume.is_empty()).collect(),
             // A backup right now would only compete with the restore.
@@ -211,7 +216,7 @@ impl Recovery {
 
     /// Returns one operation for the copies of each replica and old node.
     fn operations(&self, volumes: &[ManagedVolume], report: &mut RecoveryReport) -> Vec<VolumeOperation> {
-        let mut groups: BTreeMap<(String, NodeId), Vec<RestoredVolume>> = BTreeMap::new();
+        let mut groups: BTreeMap<(String, NodeId), Vec<&Backup>> = BTreeMap::new();
         for (volume, copy) in volumes.iter().flat_map(|volume| volume.copies.iter().map(move |copy| (volume, copy))) {
             let name = volume.name.clone();
             let replica = copy.replica();
@@ -219,24 +224,52 @@ impl Recovery {
             match volume.backup_to_restore(&replica, volumes.iter()) {
                 None => drop(report.empty_volumes.insert(name)),
                 Some(_) if is_global => drop(report.skipped_volumes.insert(name)),
-                Some(backup) => {
-                    report.restored_volumes.push(backup.clone());
-                    let group = groups.entry((replica.clone(), copy.node)).or_default();
-                    group.push(RestoredVolume { snapshot: backup.snapshot.clone(), volume: name, replica });
-                }
+                Some(backup) => groups.entry((replica, copy.node)).or_default().push(backup),
             }
         }
+
+        // A node has room for one copy of a volume. The tasks of the other copies wait.
+        let mut restores: Vec<Vec<RestoredVolume>> = Vec::new();
+        for ((replica, _), backups) in groups {
+            let is_taken = |backup: &&Backup| report.restored_volumes.iter().any(|other| other.volume == backup.volume);
+            if backups.iter().any(is_taken) {
+                report.warnings.extend(backups.iter().map(|backup| {
+                    format!(
+                        "replica {replica} of volume {0} needs another node: join one, and run 'skep restore {0} --from {1}'",
+                        backup.volume,
+                        backup.short_id()
+                    )
+                }));
+                continue;
+            }
+            let restored = |backup: &&Backup| RestoredVolume {
+                snapshot: backup.snapshot.clone(),
+                volume: backup.volume.clone(),
+                replica: replica.clone(),
+            };
+            restores.push(backups.iter().map(restored).collect());
+            report.restored_volumes.extend(backups.into_iter().cloned());
+        }
+        report.restored_volumes.sort_by(|one, other| one.volume.cmp(&other.volume));
+
         let batch = OperationId::from_u128(self.batch);
-        report.batch = (!groups.is_empty()).then_some(batch);
+        report.batch = (!restores.is_empty()).then_some(batch);
         let operation = |(index, volumes): (u128, _)| {
             let id = OperationId::from_u128(self.batch.wrapping_add(index << 96));
             VolumeOperation { batch, ..VolumeOperation::new(id, Request::Restore { volumes, node: None }, self.now) }
         };
-        (0..).zip(groups.into_values()).map(operation).collect()
+        (0..).zip(restores).map(operation).collect()
     }
 }
 
 impl RecoveryReport {
+    fn check_restores(&mut self, volumes: &[ManagedVolume], node: &Node) {
+        let owner = |backup: &Backup| volumes.iter().find(|volume| volume.name == backup.volume)?.owner;
+        self.warnings.extend(skew_warnings(self.restored_volumes.iter().map(|backup| (owner(backup), backup))));
+        let size = self.restored_volumes.iter().fold(0, |sum, backup| backup.size.0.saturating_add(sum));
+        self.warnings.extend(disk_warning(node, ByteSize(size)));
+    }
+
     fn add_service(&mut self, service: &Service, node: &Node) {
         let name = &service.spec.name;
         let task = &service.spec.task_template;

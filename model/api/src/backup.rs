@@ -121,6 +121,8 @@ pub struct Backup {
     pub cluster: String,
     /// Whether the target lacks data of the backup.
     pub is_damaged: bool,
+    /// An ID that the backups of an application share if they show the same moment. May be empty.
+    pub joint_pause: String,
     /// In the plan of a restore: the releases and jobs since the backup, in one text for each application.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub later_changes: Vec<String>,
@@ -146,6 +148,7 @@ impl From<&skep_model::backup::Backup> for Backup {
             pause: backup.pause,
             is_manual: backup.is_manual,
             cluster: backup.cluster.map(|id| id.to_string()).unwrap_or_default(),
+            joint_pause: backup.joint_pause.map(|id| id.to_string()).unwrap_or_default(),
             is_damaged: backup.is_damaged,
             later_changes: Vec::new(),
         }
@@ -179,6 +182,8 @@ pub struct RestoreRequest {
     pub only: bool,
     /// The full IDs of exactly the backups to restore, as from a plan.
     pub backups: Vec<String>,
+    /// With `Volume` and `NewName`: the full ID of a copy to read instead of a backup, or `standby`.
+    pub copy: String,
 }
 
 /// A request to delete expired backups.
@@ -336,4 +341,6 @@ pub struct ClusterRestoreSummary {
     pub unfinished_updates: BTreeSet<String>,
     /// A constraint in the settings for routes that keeps this node from serving them.
     pub route_constraint: Option<String>,
+    /// The warnings about the restores of the volumes.
+    pub warnings: Vec<String>,
 }

@@ -201,6 +201,9 @@ pub struct Backup {
     /// Whether the last check has found that the target lacks data of the backup.
     #[added]
     pub is_damaged: bool,
+    /// The ID of the pause in which other sets of the same application were captured, too.
+    #[added]
+    pub joint_pause: Option<OperationId>,
 }
 
 impl Backup {

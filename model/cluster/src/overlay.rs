@@ -364,7 +364,7 @@ mod tests {
             own_targets: Targets::new(),
             readiness: None,
             is_replaced: false,
-last_resort: None,
+            last_resort: None,
         })
     }
 

@@ -51,6 +51,30 @@ pub struct VolumeOperation {
     /// The operation that holds a claim for which this one waits.
     #[added]
     pub blocker: Option<OperationId>,
+    /// Present if a backup freezes its writers together with other backups of the same application.
+    #[added]
+    pub joint_pause: Option<JointPause>,
+}
+
+/// The part of one backup in a pause that it shares with others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Extensible)]
+pub struct JointPause {
+    /// The ID of the first of these backups.
+    pub id: OperationId,
+    pub state: PauseState,
+}
+
+/// The progress of a backup towards a [`JointPause`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Extensible)]
+pub enum PauseState {
+    /// The node reads the files while the services run.
+    Preparing,
+    /// The node has been waiting for the other backups since this time.
+    Ready(Timestamp),
+    /// The node has frozen the writers. It may have thawed them since.
+    Frozen,
+    /// The backup has waited too long, and goes on without the others.
+    Alone,
 }
 
 /// The goal of an [`VolumeOperation`].
@@ -101,6 +125,13 @@ pub enum Request {
     Verify,
     /// Runs the command of a backup test.
     TestCommand(Hook),
+    /// Creates a volume with the files of a copy that no task uses, on the node of that copy.
+    Duplicate {
+        volume: String,
+        /// `None`: the standby copy, whose ID changes with each update.
+        copy: Option<CopyId>,
+        new_name: String,
+    },
 }
 
 /// One volume of a restore.
@@ -179,6 +210,7 @@ impl VolumeOperation {
             pause: Nanos::default(),
             relay: None,
             blocker: None,
+            joint_pause: None,
         }
     }
 
@@ -192,6 +224,7 @@ impl VolumeOperation {
             }
             Request::BackUp { volumes: named, .. } => volumes.extend(named.iter().map(String::as_str)),
             Request::Restore { volumes: named, .. } => volumes.extend(named.iter().map(|it| it.volume.as_str())),
+            Request::Duplicate { volume, new_name, .. } => volumes.extend([volume.as_str(), new_name.as_str()]),
             Request::SetTarget { .. }
             | Request::BackUpCluster
             | Request::Prune { .. }

@@ -66,7 +66,7 @@ pub struct WorkId {
 }
 
 /// One node's part in a step. If the action changes while the ID stays, work that has begun
-/// continues unchanged.
+/// continues unchanged, except that a backup follows its latest [`PauseOrder`].
 #[derive(Clone, Debug, PartialEq, Extensible)]
 pub struct Work {
     pub id: WorkId,
@@ -99,6 +99,8 @@ pub enum Action {
         consistency: Consistency,
         before: Vec<Hook>,
         after: Vec<Hook>,
+        #[added]
+        pause: PauseOrder,
     },
     /// Fills each copy with the files of a snapshot, and writes them to disk.
     Restore { repository: Repository, copies: Vec<(CopyId, String)> },
@@ -129,6 +131,29 @@ pub enum Action {
     Reboot(BootId),
     /// Installs the binary of the host that has this SHA-256, and restarts the daemon. The key may be empty.
     Install { digest: String, unlock_key: SecretBytes },
+    /// Fills the copy `to` with the files of another copy on the same node, and writes them to disk.
+    Duplicate { from: CopyId, to: CopyId },
+}
+
+/// What a backup may do with the writers of its volumes. See [`crate::volume_operation::JointPause`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible)]
+pub enum PauseOrder {
+    /// Freeze and thaw them without regard to other backups.
+    #[default]
+    Alone,
+    /// Report [`PauseReport::Ready`], and let them run.
+    Wait,
+    /// Freeze them, report [`PauseReport::Frozen`], and wait for the other backups.
+    Freeze,
+    /// Thaw them once the files are captured. The writers of all backups were frozen at the same moment.
+    Thaw,
+}
+
+/// The progress of a backup that shares its pause with others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Extensible)]
+pub enum PauseReport {
+    Ready,
+    Frozen,
 }
 
 /// The only snapshots that the client of [`Action::ServeRepository`] may add, each of them once.
@@ -230,6 +255,9 @@ pub struct WorkOutput {
     /// For each copy that was read, the first file that a full comparison has found to differ.
     #[added]
     pub differences: Vec<Option<String>>,
+    /// If present, the backup has not ended, and the other fields are empty.
+    #[added]
+    pub pause_report: Option<PauseReport>,
 }
 
 /// The damage that work has found in a repository.

@@ -11,11 +11,14 @@ use skep_http::json::{JsonBody, parse};
 use skep_http::{ApiError, Caller, State};
 use skep_manager_core::applications::changes_since;
 use skep_manager_core::control::Command;
-use skep_manager_core::managed_volumes::{RestoreScope, TargetCommand, VolumeCommand, restored_backups, target};
+use skep_manager_core::managed_volumes::{
+    RestoreScope, TargetCommand, VolumeCommand, restore_warnings, restored_backups, target,
+};
 use skep_membership::{InitRequest, RestoreRequest, RestoreSource, RestoreSummary};
 use skep_model::backup::{Location, S3Location};
 use skep_raft_store::Tables;
 
+use crate::managed_volumes::parse_copy_id;
 use crate::volume_operations::{find_node, start, started};
 
 /// Converts a location for a client, without its credentials.
@@ -138,7 +141,16 @@ pub(super) async fn verify(state: State, caller: Caller) -> Result<Json<Started>
 }
 
 fn restore_scope(request: &api::RestoreRequest) -> Result<RestoreScope, ApiError> {
-    let api::RestoreRequest { volume, application, all, backup, new_name, only, backups, .. } = request.clone();
+    let api::RestoreRequest { volume, application, all, backup, new_name, only, backups, copy, .. } = request.clone();
+    if !copy.is_empty() {
+        let name = volume.filter(|_| !new_name.is_empty());
+        let name = name.ok_or_else(|| ApiError::bad_request("Copy needs Volume and NewName"))?;
+        return Ok(RestoreScope::Copy {
+            name,
+            copy: parse_copy_id(Some(copy).filter(|id| id != "standby"))?,
+            new_name,
+        });
+    }
     let is_plain = backup.is_empty() && new_name.is_empty() && !only;
     match (volume, application, all, backups.is_empty()) {
         (Some(name), None, false, true) => Ok(RestoreScope::Volume { name, backup, new_name }),
@@ -160,6 +172,13 @@ pub(super) async fn plan_restore(state: State, body: JsonBody) -> Result<Json<Ve
         ..backup.into()
     });
     Ok(Json(described.collect()))
+}
+
+pub(super) async fn check_restore(state: State, body: JsonBody) -> Result<Json<Vec<String>>, ApiError> {
+    let request: api::RestoreRequest = parse(&body)?;
+    let node = find_node(&state, request.node.as_ref()).await?;
+    let tables = state.swarm.manager().await?.read().await?;
+    Ok(Json(restore_warnings(&tables, &restore_scope(&request)?, node)?))
 }
 
 pub(super) async fn restore(state: State, caller: Caller, body: JsonBody) -> Result<Json<Started>, ApiError> {
@@ -231,5 +250,6 @@ pub(super) async fn restore_cluster(
         stopped_jobs: report.stopped_jobs,
         unfinished_updates: report.unfinished_updates,
         route_constraint: report.route_constraint,
+        warnings: report.warnings,
     }))
 }

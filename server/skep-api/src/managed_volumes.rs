@@ -176,7 +176,7 @@ pub(super) async fn plan_promotion(
     Ok(Json(copies.iter().map(|entry| describe_recovery(&tables, entry)).collect()))
 }
 
-fn parse_copy_id(id: Option<String>) -> Result<Option<skep_model::CopyId>, ApiError> {
+pub(super) fn parse_copy_id(id: Option<String>) -> Result<Option<skep_model::CopyId>, ApiError> {
     id.map(|id| id.parse().map_err(|_| ApiError::bad_request(format!("invalid ID {id:?} of a copy")))).transpose()
 }
 

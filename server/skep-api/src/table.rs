@@ -105,7 +105,7 @@ routes! {
     /// Starts to delete backups that cannot be restored.
     post "/backups/prune-damaged" => backups::prune_damaged
         [body: api::backup::PruneRequest, returns: api::volume_operation::Started];
-    /// Starts to restore volumes from their backups.
+    /// Starts to restore volumes from their backups, or a copy as a new volume.
     post "/backups/restore" => backups::restore [body: api::backup::RestoreRequest, returns: api::volume_operation::Started];
     /// Creates a cluster from a backup, on a host that is in no cluster.
     post "/backups/restore-cluster" => backups::restore_cluster
@@ -113,6 +113,8 @@ routes! {
     /// Returns the backups that a restore would read.
     post "/backups/restore-plan" => backups::plan_restore
         [body: api::backup::RestoreRequest, returns: Vec<api::backup::Backup>];
+    /// Returns the warnings about a restore: backups of different moments, and disks that it nearly fills.
+    post "/backups/restore-warnings" => backups::check_restore [body: api::backup::RestoreRequest, returns: Vec<String>];
     /// Ends a drill, so that this cluster replaces the one from which it was restored.
     post "/backups/take-over" => backups::take_over [];
     /// Starts to list the target again, which shows the backups that other clusters have made.

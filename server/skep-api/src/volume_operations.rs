@@ -75,18 +75,22 @@ fn describe(tables: &Tables, operation: &VolumeOperation, progress: Option<Progr
         Request::UpdateStandby { .. } => VolumeOperationKind::UpdateStandby,
         Request::BackUp { .. } => VolumeOperationKind::BackUp,
         Request::BackUpCluster => VolumeOperationKind::BackUpCluster,
-        Request::Restore { .. } => VolumeOperationKind::Restore,
+        Request::Restore { .. } | Request::Duplicate { .. } => VolumeOperationKind::Restore,
         Request::SetTarget { .. } => VolumeOperationKind::SetTarget,
         Request::Prune { .. } => VolumeOperationKind::Prune,
         Request::Verify => VolumeOperationKind::Verify,
         Request::TestCommand(_) => VolumeOperationKind::TestCommand,
     };
     let node = operation.node.and_then(|id| tables.nodes.get(id));
+    let volumes = match &operation.request {
+        Request::Duplicate { new_name, .. } => vec![new_name.clone()],
+        _ => operation.volumes().into_iter().map(str::to_owned).collect(),
+    };
     api::VolumeOperation {
         id: operation.id.to_string(),
         batch: operation.batch.to_string(),
         kind,
-        volumes: operation.volumes().into_iter().map(str::to_owned).collect(),
+        volumes,
         phase: operation.phase,
         message: blocker_of(tables, operation).unwrap_or_else(|| operation.message.clone()),
         node: node.map(|node| node.display_name()).unwrap_or_default(),

@@ -8,6 +8,7 @@ mod trees;
 
 use std::path::PathBuf;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use rustic_core::OpenStatus;
@@ -81,6 +82,7 @@ fn store(
         socket,
         limit: limit.duration(),
         frozen_at: OnceLock::new(),
+        was_joint: AtomicBool::new(false),
     });
     let start = Instant::now();
     let mode = writers.as_ref().map_or(Mode::Once, |writers| Mode::Frozen { writers, limit: writers.limit });
@@ -88,6 +90,7 @@ fn store(
     let report = run_passes(trackers, mode, &mut chunker, status).map_err(explain(status))?;
 
     let pause = nanos(report.pause);
+    let was_joint = writers.as_ref().is_some_and(|writers| writers.was_joint.load(Ordering::Relaxed));
     // The first passes can take hours. The data is that of the pause, or else has the writes up to now.
     let read_at = writers.and_then(|writers| writers.frozen_at.into_inner()).unwrap_or_else(Instant::now);
     let data_time = Timestamp::from_system(SystemTime::now() - read_at.elapsed());
@@ -102,7 +105,8 @@ fn store(
         // The cluster's state is exported beforehand. The clock of this node may be behind that of the leader.
         let time =
             if backup.volume.is_empty() { backup.time } else { data_time.max(backup.time.plus(read_at - start)) };
-        let mut snapshot = to_snapshot(&Backup { pause, time, ..backup.clone() }, operation);
+        let joint_pause = backup.joint_pause.filter(|_| was_joint);
+        let mut snapshot = to_snapshot(&Backup { pause, time, joint_pause, ..backup.clone() }, operation);
         snapshot.tree = tree.into();
         snapshot.paths.add(path);
         snapshot.summary = Some(summary);

@@ -9,6 +9,7 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use nix::sys::socket::{Shutdown, shutdown};
@@ -31,6 +32,8 @@ enum Answer {
     /// The pause has reached this limit.
     Exceeded(Nanos),
     Failed(WorkError),
+    /// Like `Thawed`, after a pause that the other backups of the application have shared.
+    ThawedTogether(Nanos),
 }
 
 /// The daemon's side, for one pause. Dropping it deletes the socket.
@@ -52,8 +55,9 @@ impl PauseServer {
         &self.path
     }
 
-    /// Blocks until the pause is over, or until [`close`](Self::close) is called before it.
-    pub fn serve(&self, writers: &dyn Writers) {
+    /// Blocks until the pause is over, or until [`close`](Self::close) is called before it. Afterwards, `was_joint`
+    /// says whether other backups have shared the pause.
+    pub fn serve(&self, writers: &dyn Writers, was_joint: impl FnOnce() -> bool) {
         let Ok((mut stream, _)) = self.listener.accept() else { return };
         let nanos = |duration: Duration| Nanos(duration.as_nanos().try_into().unwrap_or(i64::MAX));
         let paused = writers.hold().and_then(|hold| {
@@ -62,7 +66,9 @@ impl PauseServer {
             waited.map_err(CopyError::Stream)?;
             hold.release()
         });
+        let was_joint = was_joint();
         let answer = match paused {
+            Ok(pause) if was_joint => Answer::ThawedTogether(nanos(pause)),
             Ok(pause) => Answer::Thawed(nanos(pause)),
             Err(CopyError::PauseExceeded(limit)) => Answer::Exceeded(nanos(limit)),
             Err(error) => {
@@ -98,9 +104,12 @@ pub(crate) struct RemoteWriters<'a> {
     pub(crate) limit: Duration,
     /// The time at which the writers were frozen.
     pub(crate) frozen_at: OnceLock<Instant>,
+    /// Whether other backups have shared the pause.
+    pub(crate) was_joint: AtomicBool,
 }
 
-struct RemoteHold {
+struct RemoteHold<'a> {
+    was_joint: &'a AtomicBool,
     stream: UnixStream,
     start: Instant,
     limit: Duration,
@@ -111,30 +120,35 @@ struct RemoteHold {
 impl Writers for RemoteWriters<'_> {
     fn hold(&self) -> Result<Box<dyn Hold + '_>, CopyError> {
         let priority = NormalPriority::begin();
+        let was_joint = &self.was_joint;
         let mut stream = with_short_path(self.socket, UnixStream::connect).map_err(CopyError::Stream)?;
-        read_answer(&mut stream)?;
+        read_answer(&mut stream, was_joint)?;
         let start = *self.frozen_at.get_or_init(Instant::now);
-        Ok(Box::new(RemoteHold { stream, start, limit: self.limit, _priority: priority }))
+        Ok(Box::new(RemoteHold { was_joint, stream, start, limit: self.limit, _priority: priority }))
     }
 }
 
-impl Hold for RemoteHold {
+impl Hold for RemoteHold<'_> {
     fn check(&self) -> Result<(), CopyError> {
         if self.start.elapsed() < self.limit { Ok(()) } else { Err(CopyError::PauseExceeded(self.limit)) }
     }
 
     fn release(mut self: Box<Self>) -> Result<Duration, CopyError> {
         self.stream.write_all(&[0]).map_err(CopyError::Stream)?;
-        read_answer(&mut self.stream)
+        read_answer(&mut self.stream, self.was_joint)
     }
 }
 
 /// Returns the length of the pause so far.
-fn read_answer(stream: &mut UnixStream) -> Result<Duration, CopyError> {
+fn read_answer(stream: &mut UnixStream, was_joint: &AtomicBool) -> Result<Duration, CopyError> {
     let answer = frames::read(stream, ANSWER_LEN_MAX).and_then(|frame| frames::decode(&frame));
     match answer.map_err(CopyError::Stream)? {
         Answer::Frozen => Ok(Duration::ZERO),
         Answer::Thawed(pause) => Ok(pause.duration()),
+        Answer::ThawedTogether(pause) => {
+            was_joint.store(true, Ordering::Relaxed);
+            Ok(pause.duration())
+        }
         Answer::Exceeded(limit) => Err(CopyError::PauseExceeded(limit.duration())),
         Answer::Failed(WorkError { message, is_temporary }) => Err(CopyError::Other { message, is_temporary }),
     }

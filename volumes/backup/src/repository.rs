@@ -247,6 +247,7 @@ pub(crate) fn to_snapshot(backup: &Backup, operation: OperationId) -> SnapshotFi
         (!backup.pause.is_zero()).then(|| format!("pause-ns={}", backup.pause.0)),
         backup.is_manual.then(|| "manual".to_owned()),
         backup.is_companion.then(|| "companion".to_owned()),
+        backup.joint_pause.map(|id| format!("joint-pause={id}")),
     ];
     tags.into_iter().flatten().for_each(|tag| snapshot.tags.add(tag));
     snapshot
@@ -275,5 +276,6 @@ pub(crate) fn to_backup(snapshot: &SnapshotFile) -> Option<Backup> {
         is_companion: snapshot.tags.contains("companion"),
         cluster: tag("made-by=").map(str::parse).transpose().ok()?,
         is_damaged: false,
+        joint_pause: tag("joint-pause=").and_then(|text| text.parse().ok()),
     })
 }

@@ -143,6 +143,7 @@ fn is_same(ordered: &Backup, written: &Backup) -> bool {
         && (ordered.time..=latest).contains(&written.time)
         && ordered.cluster == written.cluster
         && ordered.set == written.set
+        && (written.joint_pause.is_none() || ordered.joint_pause == written.joint_pause)
 }
 
 const fn required_access(call: Call) -> Access {

@@ -89,8 +89,9 @@ impl RemovedTasks {
         } else {
             let size = amount(size, unit);
             tracing::warn!(name, size, "removed a task that was filling the disk");
-            let cause =
-                format!("its disk was filling up, so it has removed task {name}, which had written {size} outside of volumes");
+            let cause = format!(
+                "its disk was filling up, so it has removed task {name}, which had written {size} outside of volumes"
+            );
             self.condition = Some(Condition { evidence: self.earlier.clone(), ..Condition::new(cause) });
             self.earlier.insert(0, format!("it has also removed task {name} ({size})"));
             self.earlier.truncate(EARLIER_MAX);
@@ -112,7 +113,8 @@ impl PausedTasks {
     fn load(engine: Arc<Engine>) -> Self {
         let dir = engine.run_dir().join("paused-tasks");
         let files = fs::read_dir(&dir).into_iter().flatten().flatten();
-        let read = |file: fs::DirEntry| Some((file.file_name().into_string().ok()?, fs::read_to_string(file.path()).ok()?));
+        let read =
+            |file: fs::DirEntry| Some((file.file_name().into_string().ok()?, fs::read_to_string(file.path()).ok()?));
         Self { engine, dir, tasks: files.filter_map(read).collect() }
     }
 
@@ -122,7 +124,9 @@ impl PausedTasks {
         let pause = move || engine.containers().pause(&task, true).map(|()| layers::largest_directory(&layer, unit));
         let directory = match spawn_blocking(pause).await {
             Ok(Ok(directory)) => directory.display().to_string(),
-            Ok(Err(error)) => return tracing::warn!(name, error = with_causes(&error), "cannot pause a task that fills the disk"),
+            Ok(Err(error)) => {
+                return tracing::warn!(name, error = with_causes(&error), "cannot pause a task that fills the disk");
+            }
             // The daemon is stopping.
             Err(_) => return,
         };
@@ -209,7 +213,9 @@ fn working_tasks<'a>(overlay: &Overlay, local: impl Iterator<Item = &'a Containe
     });
     for container in local {
         match &container.state {
-            ContainerState::Running(running) if !running.paused => working.insert(container.config.name.clone(), service_of(container)),
+            ContainerState::Running(running) if !running.paused => {
+                working.insert(container.config.name.clone(), service_of(container))
+            }
             _ => working.remove(&container.config.name),
         };
     }

@@ -134,7 +134,8 @@ impl Surveys {
             Some(_) | None => {
                 let survey = self.measure().await;
                 let (engine, supply) = (self.engine.clone(), shortage.supply);
-                let layers = tokio::task::spawn_blocking(move || describe_layers(&engine, supply)).await.unwrap_or_default();
+                let layers =
+                    tokio::task::spawn_blocking(move || describe_layers(&engine, supply)).await.unwrap_or_default();
                 self.latest = Some(Measurement { at: Instant::now(), free: supply.free, survey, layers });
             }
         }
@@ -175,7 +176,8 @@ pub(super) fn amount(count: u64, unit: Unit) -> String {
 
 /// Says where each task with a large writable layer writes, and what will follow. The keys are those of a [`Survey`].
 fn describe_layers(engine: &Engine, supply: Supply) -> BTreeMap<String, String> {
-    let large = layers::of_tasks(engine).into_iter().filter(|(_, dir)| footprint(dir).of(supply.unit) >= supply.floor());
+    let large =
+        layers::of_tasks(engine).into_iter().filter(|(_, dir)| footprint(dir).of(supply.unit) >= supply.floor());
     let describe = |(container, dir): (ContainerDetails, PathBuf)| {
         let text = format!(
             ". It writes to {}, which is in no volume. If it fills the disk, it is paused, or removed with these files if its \
@@ -237,8 +239,12 @@ mod tests {
     #[test]
     fn users_of_a_disk_are_measured_again_once_space_was_freed() {
         let is_outdated = |seconds, free| {
-            let measurement =
-                Measurement { at: Instant::now() - Duration::from_secs(seconds), free: 5 << 30, survey: Survey::new(), layers: BTreeMap::new() };
+            let measurement = Measurement {
+                at: Instant::now() - Duration::from_secs(seconds),
+                free: 5 << 30,
+                survey: Survey::new(),
+                layers: BTreeMap::new(),
+            };
             measurement.is_outdated(&Supply { unit: Unit::Bytes, free, total: 100 << 30 })
         };
         assert_eq!([4 << 30, (5 << 30) + 4096, 6 << 30].map(|free| is_outdated(61, free)), [false, false, true]);

@@ -15,6 +15,7 @@ use skep_volume_copy::{CopyError, Observer};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
+use super::joint_pause::{JointWriters, PauseChannel};
 use super::streams::{PeerConnector, PeerStream};
 use super::writers::{SourceCopies, other};
 use crate::copies::CopyKeeper;
@@ -30,6 +31,7 @@ pub struct WorkContext {
     pub(super) copies: Arc<CopyKeeper>,
     pub(super) peers: Arc<dyn PeerConnector>,
     pub(super) progress: watch::Sender<Progress>,
+    pub(super) pause: Arc<PauseChannel>,
     pub(super) incoming: Arc<tokio::sync::Mutex<mpsc::Receiver<Box<dyn PeerStream>>>>,
 }
 
@@ -78,9 +80,10 @@ impl WorkContext {
 
         let keeper = self.copies.clone();
         let shared = server.clone();
+        let channel = self.pause.clone();
         let serving = run_blocking(move || {
             let source = SourceCopies::find(&keeper, &copies, consistency).inspect_err(|_| shared.close())?;
-            shared.serve(&source);
+            shared.serve(&JointWriters { writers: &source, channel: &channel, limit }, || channel.has_succeeded());
             Ok(())
         });
         let backing_up = async {
@@ -89,6 +92,8 @@ impl WorkContext {
             result
         };
         let (served, result) = tokio::join!(serving, backing_up);
+        let result =
+            result.map_err(|error| WorkError { is_temporary: error.is_temporary || self.pause.has_failed(), ..error });
         served.map_err(|error| work_error("cannot read the volume", &error)).and(result)
     }
 

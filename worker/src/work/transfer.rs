@@ -1,5 +1,7 @@
 //! Sends copies to another node, and receives them.
 
+use std::fs::File;
+
 use skep_model::managed_volume::CopyId;
 use skep_model::units::{ByteSize, Nanos};
 use skep_model::with_causes;
@@ -46,6 +48,22 @@ pub(super) async fn send(context: &WorkContext, copies: &[CopyId], consistency: 
             tracing::debug!(operation = %context.id.operation, error = with_causes(&error), "cannot send copies of volumes");
         }
     }
+}
+
+/// Fills the copy `to` with the files of the copy `from`, which no container uses.
+pub(super) async fn duplicate(context: &WorkContext, from: CopyId, to: CopyId) -> Result<WorkOutput, WorkError> {
+    let target = context.incomplete_copy_dir(to).await?;
+    let observer = context.clone();
+    let copying = run_blocking(move || {
+        let source = observer.engine.volumes().copies().find(from);
+        let (_, source) = source.ok_or_else(|| other("the copy is missing on its node".into(), false))?;
+        skep_volume_copy::copy_tree(&source, &target, &observer)?;
+        let synced = File::open(&target).and_then(|dir| Ok(nix::unistd::syncfs(dir)?));
+        synced.map_err(|error| other(format!("cannot write the files to disk: {error}"), false))?;
+        skep_volume_copy::disk_usage(&target, &observer)
+    });
+    let bytes = copying.await.map_err(|error| work_error("cannot copy the files", &error))?;
+    Ok(WorkOutput { bytes: ByteSize(bytes.cast_signed()), ..WorkOutput::default() })
 }
 
 /// Receives copies from other nodes.

@@ -15,19 +15,26 @@ use crate::operations::{self, print_escaped};
 use crate::output::{bytes, escape_controls, format_time, print_note, print_warning};
 use crate::watcher::DetachArg;
 
-/// Asks the user, and restores the backups that `request` selects.
+/// Asks the user, and restores the backups or the copy that `request` selects.
 pub(super) async fn restore(client: &Client, mut request: RestoreRequest, args: &RestoreArgs) -> anyhow::Result<()> {
     let volumes = managed_volumes(client).await?;
     let mut names = Vec::new();
+    let mut question = None;
     if request.new_name.is_empty() {
         let backups: Vec<Backup> = client.post_json(&format!("{BACKUPS_PATH}/restore-plan"), &request).await?;
         names = backups.iter().map(|backup| backup.volume.clone()).collect();
         let restored = volumes.iter().filter(|volume| request.backup.is_empty() && names.contains(&volume.name));
         restored.filter_map(newer_standby).for_each(print_warning);
-        confirm_backups(&backups, &volumes, args.yes)?;
+        question = describe_backups(&backups, &volumes);
         // A backup that ends meanwhile must not take the place of the one that the user has seen.
         let backups = backups.into_iter().map(|backup| backup.id).collect();
         request = RestoreRequest { backups, node: request.node, ..RestoreRequest::default() };
+    }
+
+    let warnings: Vec<String> = client.post_json(&format!("{BACKUPS_PATH}/restore-warnings"), &request).await?;
+    warnings.iter().for_each(|warning| print_warning(escape_controls(warning)));
+    if let Some(question) = question.or((!warnings.is_empty()).then_some("The restore has these risks.")) {
+        confirm(args.yes, question)?;
     }
 
     let started = client.post_json(&format!("{BACKUPS_PATH}/restore"), &request).await?;
@@ -36,8 +43,8 @@ pub(super) async fn restore(client: &Client, mut request: RestoreRequest, args: 
     Ok(())
 }
 
-/// Names each backup, its age and the data that it replaces. Asks if there is such data.
-fn confirm_backups(backups: &[Backup], volumes: &[ManagedVolume], is_confirmed: bool) -> anyhow::Result<()> {
+/// Names each backup, its age and the data that it replaces. Returns the consequence if there is such data.
+fn describe_backups(backups: &[Backup], volumes: &[ManagedVolume]) -> Option<&'static str> {
     let mut replaces_data = false;
     for backup in backups {
         let name = &backup.volume;
@@ -56,8 +63,7 @@ fn confirm_backups(backups: &[Backup], volumes: &[ManagedVolume], is_confirmed: 
     std::collections::BTreeSet::from_iter(backups.iter().flat_map(|backup| &backup.later_changes))
         .into_iter()
         .for_each(print_warning);
-    let consequence = "The services lose all writes since then. The replaced data stays in the trash for 7 days.";
-    confirm(is_confirmed || !replaces_data, consequence)
+    replaces_data.then_some("The services lose all writes since then. The replaced data stays in the trash for 7 days.")
 }
 
 /// Returns a warning if a volume's data is lost, and its standby copy is newer than its backups.

@@ -26,9 +26,14 @@ pub(super) enum SourceKind {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Source {
-    /// The copies that one command has put into the trash share their ID.
     #[serde(rename = "ID")]
     pub(super) id: String,
+    /// The ID that the copies share which one command has put into the trash.
+    #[serde(skip)]
+    pub(super) trash_id: Option<String>,
+    /// See [`Backup::joint_pause`].
+    #[serde(skip)]
+    pub(super) joint_pause: String,
     pub(super) volume: String,
     pub(super) kind: SourceKind,
     /// The time of the data. Later writes are missing.
@@ -40,6 +45,10 @@ pub(super) struct Source {
 }
 
 impl Source {
+    pub(super) fn has_id(&self, prefix: &str) -> bool {
+        self.id.starts_with(prefix) || self.trash_id.as_ref().is_some_and(|id| id.starts_with(prefix))
+    }
+
     fn of_copy(volume: &ManagedVolume, copy: &VolumeCopy) -> Option<Self> {
         let kind = match copy.state {
             CopyState::Standby => SourceKind::Standby,
@@ -55,9 +64,16 @@ impl Source {
             CopyState::Outdated => "was outdated".to_owned(),
             _ => trash.reason.as_str().to_owned(),
         }));
-        let id = copy.trash.as_ref().map_or(&copy.id, |trash| &trash.id).clone();
-        let size_bytes = Some(copy.size).filter(|&size| size > 0);
-        Some(Self { id, volume: volume.name.clone(), kind, time: copy.data_time, size_bytes, notes })
+        Some(Self {
+            id: copy.id.clone(),
+            trash_id: copy.trash.as_ref().map(|trash| trash.id.clone()),
+            joint_pause: String::new(),
+            volume: volume.name.clone(),
+            kind,
+            time: copy.data_time,
+            size_bytes: Some(copy.size).filter(|&size| size > 0),
+            notes,
+        })
     }
 
     fn of_backup(backup: &Backup, has_replicas: bool) -> Self {
@@ -65,6 +81,8 @@ impl Source {
         let damage = backup.is_damaged.then(|| "damaged".to_owned());
         Self {
             id: backup.id.clone(),
+            trash_id: None,
+            joint_pause: backup.joint_pause.clone(),
             volume: backup.volume.clone(),
             kind: SourceKind::Backup,
             time: Some(backup.time),

@@ -27,7 +27,7 @@ fn writers<'a>(tables: &Tables, name: &str, copy: &'a VolumeCopy) -> BTreeSet<&'
     present_users(tables, name, copy).filter(|user| !user.service.is_empty() && !only_reads(user)).collect()
 }
 
-fn is_live(tables: &Tables, volume: &ManagedVolume) -> bool {
+pub(super) fn is_live(tables: &Tables, volume: &ManagedVolume) -> bool {
     backup_policy(tables, volume).is_some_and(|policy| policy.live)
 }
 
@@ -54,10 +54,11 @@ pub(super) fn members(tables: &Tables, volume: &ManagedVolume, copy: &VolumeCopy
     names
 }
 
-/// Returns the requests that back up all current copies of `volumes`, with the other members of their sets.
-pub(super) fn requests(tables: &Tables, volumes: &[&ManagedVolume]) -> Vec<Request> {
+/// Returns the requests that back up all current copies of `volumes`, with the other members of their sets. Also
+/// includes `companions`, although they are not due.
+pub(super) fn requests(tables: &Tables, volumes: &[&ManagedVolume], companions: &[&ManagedVolume]) -> Vec<Request> {
     let mut sets: Vec<(String, BTreeSet<String>)> = Vec::new();
-    for volume in volumes {
+    for volume in volumes.iter().chain(companions) {
         for copy in volume.copies_in(CopyState::Current).filter(|copy| tables.nodes.get(copy.node).is_some()) {
             // A volume without a schedule is no member of another one's set, but can join two of them.
             let replica = copy.replica();

@@ -16,7 +16,7 @@ use skep_tables::{Tables, Transaction};
 use super::catalog::{Catalog, derive_id, new_copy, older_copies, stored, target};
 use super::group::only_copy;
 use super::mounts::{names, names_in_spec};
-use super::outcome::{all_backups, edit, end, is_volume_name};
+use super::outcome::{all_backups, edit, end};
 use super::start::{self, find, replaced_copy};
 use super::steps::unfinished;
 use super::{backup_plans, backup_sets, reverted, schedule, trash};
@@ -134,6 +134,8 @@ pub enum RestoreScope {
     All,
     /// Exactly the backups with these IDs, even if they were made at different times.
     Backups(Vec<String>),
+    /// A copy on a node, which becomes a new volume. See [`Request::Duplicate`].
+    Copy { name: String, copy: Option<CopyId>, new_name: String },
 }
 
 /// Returns the transaction for a command. `id` becomes the ID of the first operation.
@@ -473,7 +475,7 @@ fn backups(tables: &Tables, names: &[String]) -> Result<Vec<Request>, ControlErr
             backup_plans::backup_plan(volume).schedule.is_some() && !super::catalog::is_temporary(tables, volume)
         }));
     }
-    let mut requests = backup_sets::requests(tables, &volumes);
+    let mut requests = backup_sets::requests(tables, &volumes, &[]);
     requests.push(Request::BackUpCluster);
     Ok(requests)
 }
@@ -531,6 +533,7 @@ pub fn restored_backups<'a>(
             let owner = tables.applications.by_name(name).map(|application| application.owner());
             (of(&|volume| owner.is_some() && volume.owner == owner), format!("application {name}"))
         }
+        RestoreScope::Copy { .. } => return Ok(Vec::new()),
         RestoreScope::All => (of(&is_needed), "the cluster".to_owned()),
         RestoreScope::Backups(ids) => {
             let find = |id: &String| {
@@ -564,7 +567,23 @@ fn require_any<'a>(backups: Vec<&'a Backup>, subject: &str) -> Result<Vec<&'a Ba
     Ok(backups)
 }
 
-fn restores(tables: &Tables, scope: &RestoreScope, node: Option<NodeId>) -> Result<Vec<Request>, ControlError> {
+pub(super) fn restores(
+    tables: &Tables,
+    scope: &RestoreScope,
+    node: Option<NodeId>,
+) -> Result<Vec<Request>, ControlError> {
+    if let RestoreScope::Copy { name, copy, new_name } = scope {
+        let source = start::duplicated_copy(tables, name, *copy)?;
+        if node.is_some_and(|node| node != source.node) {
+            return Err(ControlError::invalid(format!(
+                "the new volume is created on node {}, which has the copy: leave out --on, and use 'skep volume move' afterwards",
+                source.node_name
+            )));
+        }
+        start::check_new_name(tables, new_name)?;
+        return Ok(vec![Request::Duplicate { volume: name.clone(), copy: *copy, new_name: new_name.clone() }]);
+    }
+
     let mut wanted: Vec<RestoredVolume> = restored_backups(tables, scope, false)?.into_iter().map(restored).collect();
     if let RestoreScope::Volume { new_name, .. } = scope
         && !new_name.is_empty()
@@ -599,17 +618,8 @@ fn one_volume<'a>(tables: &'a Tables, name: &str, id: &str, new_name: &str) -> R
             "volume {name} has {count} matching backup: give --from an ID that 'skep restore {name}' lists"
         )));
     }
-    if new_name.is_empty() {
-        return Ok(backups);
-    }
-    if !is_volume_name(new_name) {
-        return Err(ControlError::invalid(format!("invalid volume name {new_name:?}: use a-z, A-Z, 0-9, _, . and -")));
-    }
-    let is_recorded = stored(tables, new_name).is_some_and(|volume| {
-        volume.copies.iter().any(|copy| !matches!(copy.state, CopyState::Deleted | CopyState::Trashed))
-    });
-    if is_recorded || tables.nodes.iter().any(|node| node.description.volume(new_name).is_some()) {
-        return Err(ControlError::new(ControlErrorKind::Conflict, format!("volume {new_name} already exists")));
+    if !new_name.is_empty() {
+        start::check_new_name(tables, new_name)?;
     }
     Ok(backups)
 }

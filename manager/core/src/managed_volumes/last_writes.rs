@@ -43,7 +43,8 @@ pub(super) fn is_transfer_due(tables: &Tables, volume: &ManagedVolume) -> bool {
 /// Returns whether the node of a volume with a standby policy has to delay its shutdown.
 pub(super) fn is_transfer_awaited(tables: &Tables, volume: &ManagedVolume) -> bool {
     let mut standby_nodes = volume.copies_in(CopyState::Standby).filter_map(|copy| tables.nodes.get(copy.node));
-    let has_receiver = standby_nodes.any(|node| node.status.state == NodeState::Ready && !node.description.is_shutting_down);
+    let has_receiver =
+        standby_nodes.any(|node| node.status.state == NodeState::Ready && !node.description.is_shutting_down);
     let request = Request::UpdateStandby { volume: volume.name.clone() };
     has_receiver
         && standby_policy(tables, volume).is_some()

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use skep_model::container::Mount;
 use skep_model::expansion::{TemplateContext, TemplateNode};
+use skep_model::task::Slot;
 use skep_model::{NodeId, ServiceSpec, Task, TaskState};
 use skep_tables::Key;
 
@@ -12,6 +13,12 @@ use crate::plan::draft::Draft;
 
 pub(crate) fn uses_local_volumes(task: &Task) -> bool {
     task.spec.container.mounts.iter().any(|mount| mount.local_volume().is_some())
+}
+
+/// Returns whether a task of `skep up` runs with data that no other node has. It outlasts a change of its node's labels.
+pub(crate) fn is_irreplaceable(task: &Task) -> bool {
+    let runs = task.is_runnable() && task.has_process() && !task.status.state.is_terminal();
+    runs && task.follows_compose && matches!(task.slot, Slot::Replica(_)) && uses_local_volumes(task)
 }
 
 /// Returns the mounts of a task's local volumes, each with the volume's name.

@@ -21,11 +21,12 @@ use skep_tables::{Key, Tables, Transaction};
 use super::catalog::{stored, target};
 use super::group::{Group, policies, standby_policy, tasks_of};
 use super::holds::old_node;
+use super::joint_pause;
 use super::last_writes::is_transfer_awaited;
 use super::outcome::planned_backup;
 use super::relay::is_manager;
 use super::schedule::standby_owner;
-use super::start::location;
+use super::start::{duplicated_copy, location};
 use super::steps::{needed_nodes, unfinished};
 
 /// Maximum length of a node's error message in bytes. Longer ones are truncated.
@@ -101,6 +102,10 @@ fn action(tables: &Tables, operation: &VolumeOperation, node: NodeId) -> Option<
     if let Request::TestCommand(hook) = &operation.request {
         return Some(Action::TestCommand(hook.clone()));
     }
+    if let Request::Duplicate { volume, copy, .. } = &operation.request {
+        let from = duplicated_copy(tables, volume, *copy).ok()?.id;
+        return Some(Action::Duplicate { from, to: operation.parts.first()?.new? });
+    }
     let Some(location) = location(tables, &operation.request).ok()? else { return transfer(tables, operation, node) };
 
     // One node reaches the target. If that is not the one with the work, it serves the other.
@@ -144,6 +149,7 @@ fn action(tables: &Tables, operation: &VolumeOperation, node: NodeId) -> Option<
         | Request::Promote { .. }
         | Request::UpdateStandby { .. }
         | Request::SetTarget { .. }
+        | Request::Duplicate { .. }
         | Request::TestCommand(_) => None,
     }
 }
@@ -217,7 +223,8 @@ fn backup(tables: &Tables, operation: &VolumeOperation, repository: Repository) 
     let copies =
         operation.parts.iter().filter_map(|part| Some((part.old?, planned_backup(tables, operation, &part.volume))));
     let (before, after) = (hooks(|policy| &policy.before), hooks(|policy| &policy.after));
-    Action::BackUp { repository, copies: copies.collect(), consistency, before, after }
+    let pause = joint_pause::order(tables, operation);
+    Action::BackUp { repository, copies: copies.collect(), consistency, before, after, pause }
 }
 
 /// Returns the transaction that stores a result. It is empty unless the leader awaits this result
@@ -229,6 +236,13 @@ pub fn record_result(tables: &Tables, node: NodeId, mut result: WorkResult, now:
         awaits_result(operation) && operation.step == result.id.step && operation.node == Some(node)
     };
     let Some(operation) = operation.filter(is_awaited) else { return transaction };
+    if let Ok(WorkOutput { pause_report: Some(report), .. }) = &result.outcome {
+        if let Some(changed) = joint_pause::with_report(operation, *report, now) {
+            transaction.update(changed);
+        }
+        return transaction;
+    }
+
     match &mut result.outcome {
         Ok(output) if matches!(operation.request, Request::TestCommand(_)) => *output = WorkOutput::default(),
         Ok(output) if operation.parts.is_empty() => {

@@ -47,6 +47,7 @@ pub(super) fn edit_attempts(
         Request::Move { .. }
         | Request::Promote { .. }
         | Request::Restore { .. }
+        | Request::Duplicate { .. }
         | Request::SetTarget { .. }
         | Request::TestCommand(_) => Ok(()),
     }
@@ -104,6 +105,7 @@ pub(super) fn switch(draft: &mut Draft<'_>, operation: &VolumeOperation) -> Resu
             }
             Request::Promote { .. } if is_from_trash => (None, Some(TrashReason::Recovered)),
             Request::Promote { .. } => (None, Some(TrashReason::Replaced)),
+            Request::Duplicate { .. } => (Some(Slot::Replica(1)), None),
             _ => (None, None),
         };
         // One restore replaces the volumes of all services on a node. Other operations have a single group.
@@ -203,6 +205,7 @@ pub(super) fn planned_backup(tables: &skep_tables::Tables, operation: &VolumeOpe
         backup.replica.clone_from(replica);
         backup.set = Some(operation.id);
         backup.is_companion = companions.contains(volume);
+        backup.joint_pause = operation.joint_pause.map(|pause| pause.id);
     }
     backup
 }
@@ -230,7 +233,9 @@ pub(super) fn add_backups(
         // The node's clock may be wrong.
         let earliest = if operation.retries == 0 { operation.since } else { operation.meta.created_at };
         let time = made.time.min(draft.now()).max(earliest);
-        let backup = Backup { snapshot, time, size, added, pause, ..planned_backup(draft.tables(), operation, volume) };
+        let planned = planned_backup(draft.tables(), operation, volume);
+        let joint_pause = planned.joint_pause.filter(|_| made.joint_pause.is_some());
+        let backup = Backup { snapshot, time, size, added, pause, joint_pause, ..planned };
         edit_backups(draft, volume, |backups| backups.push(backup))?;
     }
     Ok(())

@@ -293,7 +293,8 @@ fn failovers(tables: &Tables, volume: &ManagedVolume) -> impl Iterator<Item = Pr
         let new = part.new.and_then(|id| volume.copy(id));
         let target = new.map(|new| format!(" to {}", new.node_name)).unwrap_or_default();
         let title = format!("volume {name:?} has failed over from node {}{target}", old.node_name);
-        let writes = new.map_or_else(|| "last writes".to_owned(), |new| format!("writes after {}", minute(new.data_time)));
+        let writes =
+            new.map_or_else(|| "last writes".to_owned(), |new| format!("writes after {}", minute(new.data_time)));
         let cause = format!("the standby copy lacks the {writes}");
         let mut problem = of_volume(volume, ProblemKind::Copy(old.id), title, &cause);
         problem.evidence.extend(super::directories::left_directories(tables, operation));

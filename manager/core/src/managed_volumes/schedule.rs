@@ -21,7 +21,7 @@ use super::mounts::named_mounts;
 use super::outcome::{BACKUPS_MAX, edit, edit_attempts};
 use super::reverted::is_up;
 use super::steps::unfinished;
-use super::{backup_sets, failed_restore, last_writes, start};
+use super::{backup_sets, failed_restore, joint_pause, last_writes, start};
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
 use crate::plan::wakeup::NextWakeup;
@@ -60,14 +60,17 @@ pub(super) fn create(
     is_automatic: bool,
 ) -> Result<(), ControlError> {
     let now = draft.now();
+    let mut operations = Vec::new();
     for (index, request) in (0..).zip(requests) {
-        let operation = VolumeOperation::new(
-            OperationId::from_u128(batch.wrapping_add(index << ID_STEP_BITS)),
-            request.clone(),
-            now,
-        );
-        draft.put(VolumeOperation { batch: OperationId::from_u128(batch), is_automatic, ..operation })?;
-        edit_attempts(draft, &request, |attempt| attempt.at = now)?;
+        let id = OperationId::from_u128(batch.wrapping_add(index << ID_STEP_BITS));
+        let batch = OperationId::from_u128(batch);
+        operations.push(VolumeOperation { batch, is_automatic, ..VolumeOperation::new(id, request, now) });
+    }
+    joint_pause::assign(draft.tables(), &mut operations);
+
+    for operation in operations {
+        edit_attempts(draft, &operation.request, |attempt| attempt.at = now)?;
+        draft.put(operation)?;
     }
     Ok(())
 }
@@ -100,7 +103,9 @@ fn plan_standby_copies(draft: &mut Draft<'_>, wakeup: &mut NextWakeup) -> Result
                 failover.filter(|_| !others().any(|operation| matches!(operation.request, Request::Promote { .. }))),
             );
         } else if is_up(tables, copy)
-            && others().all(|operation| matches!(operation.request, Request::BackUp { .. }))
+            && others().all(|operation| {
+                matches!(operation.request, Request::BackUp { .. } | Request::Duplicate { copy: Some(_), .. })
+            })
             && (wakeup.has_passed(volume.standby_attempt.at, policy.every.duration(), now)
                 || last_writes::is_transfer_due(tables, volume))
         {
@@ -257,7 +262,17 @@ fn due_backups(tables: &Tables, target: &BackupTarget, now: Timestamp, wakeup: &
             wakeup.request(next);
         }
     }
-    let mut requests = backup_sets::requests(tables, &due);
+    // Volumes with the same schedule also stay together for a first backup, and for the repetition of a failed one.
+    let rhythm =
+        |volume: &ManagedVolume| Some((joint_pause::application_of(tables, volume)?, backup_plan(volume).schedule?));
+    let due_rhythms = Vec::from_iter(due.iter().filter_map(|volume| rhythm(volume)));
+    let mut companions = Vec::new();
+    for volume in tables.managed_volumes.iter().filter(|volume| !busy.contains(volume.name.as_str())) {
+        if !due_rhythms.is_empty() && rhythm(volume).is_some_and(|own| due_rhythms.contains(&own)) {
+            companions.push(&**volume);
+        }
+    }
+    let mut requests = backup_sets::requests(tables, &due, &companions);
     // A full list would lose its oldest backups. Without new ones, pruning gets its turn.
     let is_full = |name: &String| stored(tables, name).is_some_and(|volume| volume.backups.len() >= BACKUPS_MAX);
     requests.retain(|request| !matches!(request, Request::BackUp { volumes, .. } if volumes.iter().any(is_full)));

@@ -11,6 +11,7 @@ use skep_tables::Tables;
 
 use super::catalog::{older_copies, stored, target};
 use super::group::{Group, check_available, only_copy, policies, tasks_of};
+use super::outcome::is_volume_name;
 use super::{failed_restore, reverted, trash};
 use crate::outcome::{ControlError, ControlErrorKind};
 
@@ -33,6 +34,13 @@ pub(super) fn prepare(tables: &Tables, request: &Request) -> Result<Start, Contr
         Request::UpdateStandby { volume } => prepare_standby(tables, volume),
         Request::BackUp { volumes, replica, .. } => prepare_backup(tables, volumes, replica),
         Request::Restore { volumes, node } => prepare_restore(tables, volumes, *node),
+        Request::Duplicate { volume, copy, new_name } => {
+            check_new_name(tables, new_name)?;
+            let source = duplicated_copy(tables, volume, *copy)?;
+            let node = ready_node(tables, source.node).map_err(|error| with_context("cannot read the copy", error))?.id;
+            let parts = vec![Part { volume: new_name.clone(), old: None, new: None }];
+            Ok(Start { node, parts, users: BTreeSet::new() })
+        }
         Request::TestCommand(hook) => {
             let node = tables.tasks.get(hook.task).and_then(|task| task.node_id);
             let node = ready_node(tables, node.ok_or_else(|| ControlError::not_found("task", hook.task))?)?.id;
@@ -55,7 +63,11 @@ pub(super) fn prepare(tables: &Tables, request: &Request) -> Result<Start, Contr
 /// Returns the repository that a request uses, if any.
 pub(super) fn location<'a>(tables: &'a Tables, request: &'a Request) -> Result<Option<&'a Location>, ControlError> {
     let writes = match request {
-        Request::Move { .. } | Request::Promote { .. } | Request::UpdateStandby { .. } | Request::TestCommand(_) => {
+        Request::Move { .. }
+        | Request::Promote { .. }
+        | Request::UpdateStandby { .. }
+        | Request::Duplicate { .. }
+        | Request::TestCommand(_) => {
             return Ok(None);
         }
         Request::SetTarget { location, .. } => return Ok(Some(location)),
@@ -324,4 +336,34 @@ fn prepare_restore(tables: &Tables, volumes: &[RestoredVolume], wanted: Option<N
         .map_err(|reason| ControlError::invalid(format!("cannot restore on {}: {reason}", node.display_name())))?;
     check_standalone_users(node, &parts)?;
     Ok(Start { node: node.id, parts, users: group.users })
+}
+
+/// Returns the copy that a [`Request::Duplicate`] reads. Fails if tasks may write to it.
+pub(super) fn duplicated_copy<'a>(
+    tables: &'a Tables,
+    name: &str,
+    id: Option<CopyId>,
+) -> Result<&'a VolumeCopy, ControlError> {
+    let is_chosen = |copy: &&VolumeCopy| match copy.state {
+        CopyState::Standby => id.is_none(),
+        CopyState::Outdated | CopyState::Trashed => id == Some(copy.id),
+        CopyState::Current => id == Some(copy.id) && reverted::reverted_to(tables, copy).is_some(),
+        CopyState::Incomplete | CopyState::Deleted => false,
+    };
+    let message = || format!("that copy of volume {name} is gone or in use: see 'skep restore {name}'");
+    find(tables, name)?.copies.iter().find(is_chosen).ok_or_else(|| ControlError::invalid(message()))
+}
+
+/// Fails unless a restore can create a volume with this name.
+pub(super) fn check_new_name(tables: &Tables, name: &str) -> Result<(), ControlError> {
+    if !is_volume_name(name) {
+        return Err(ControlError::invalid(format!("invalid volume name {name:?}: use a-z, A-Z, 0-9, _, . and -")));
+    }
+    let is_recorded = stored(tables, name).is_some_and(|volume| {
+        volume.copies.iter().any(|copy| !matches!(copy.state, CopyState::Deleted | CopyState::Trashed))
+    });
+    if is_recorded || tables.nodes.iter().any(|node| node.description.volume(name).is_some()) {
+        return Err(ControlError::new(ControlErrorKind::Conflict, format!("volume {name} already exists")));
+    }
+    Ok(())
 }

@@ -4,6 +4,7 @@
 //! move      Waiting ▶ Copying ▶ Stopping ▶ Finishing ▶ switch ▶ Starting ▶ Succeeded
 //! restore   Waiting ▶ Copying ▶ Stopping ▶ switch ▶ Starting ▶ Succeeded
 //! promote   Waiting ▶ Stopping ▶ switch ▶ Succeeded
+//! duplicate Waiting ▶ Copying ▶ switch ▶ Succeeded
 //! others    Waiting ▶ Copying ▶ Succeeded
 //! ```
 //!
@@ -16,7 +17,7 @@ use std::time::Duration;
 use skep_model::backup::Location;
 use skep_model::managed_volume::{CopyState, TrashReason, VolumeCopy};
 use skep_model::units::Nanos;
-use skep_model::volume_operation::{Phase, Request};
+use skep_model::volume_operation::{PauseState, Phase, Request};
 use skep_model::work::{WorkError, WorkOutput};
 use skep_model::{NodeId, NodeState, OperationId, Task, Timestamp, VolumeOperation};
 use skep_tables::{Tables, Transaction};
@@ -26,7 +27,7 @@ use super::group::{is_lost, tasks_of};
 use super::holds::{is_in_the_way, old_node};
 use super::outcome::{self, edit, end};
 use super::start::{self, Start};
-use super::{findings, migrations, relay, reverted, trash};
+use super::{findings, joint_pause, migrations, relay, reverted, trash};
 use crate::operations::{self, Admission};
 use crate::outcome::{ControlError, ControlErrorKind};
 use crate::plan::draft::Draft;
@@ -43,7 +44,7 @@ const CONFIRMATION_LIFETIME: Duration = Duration::from_secs(600);
 const RETRIES_MAX: u32 = 4;
 /// Delay before the first retry. It doubles with each further one.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Maximum number of backups that one node makes at the same time.
+/// Maximum number of backups that one node makes at the same time. Those that wait for a joint pause do not count.
 const BACKUPS_PER_NODE_MAX: usize = 2;
 
 /// The orchestrator's function that says whether the users of an operation work on its new copies, once that is known.
@@ -144,6 +145,7 @@ impl Step<'_, '_> {
         }
         if phase == Phase::Copying {
             self.operation.relay = relay::choose(self.tables, &self.operation);
+            self.operation = joint_pause::with_state(&self.operation, PauseState::Preparing);
         }
         let operation = &mut self.operation;
         operation.phase = phase;
@@ -172,6 +174,9 @@ impl Step<'_, '_> {
 
     /// Fails if a copy has changed its role, for example because a user has removed the volume.
     fn check_copies(&self) -> Result<(), ControlError> {
+        if let Request::Duplicate { volume, copy, .. } = &self.operation.request {
+            start::duplicated_copy(self.tables, volume, *copy)?;
+        }
         for part in &self.operation.parts {
             let volume = stored(self.tables, &part.volume);
             let old = part.old.and_then(|id| volume?.copy(id));
@@ -222,7 +227,7 @@ impl Step<'_, '_> {
             return Ok(());
         }
         // The operation that holds a claim may still change the copies, so nothing is chosen before it has ended.
-        if !self.clear_the_way(&waiting)? {
+        if !self.clear_the_way(&waiting)? || joint_pause::is_queued(tables, &waiting) {
             return Ok(());
         }
 
@@ -241,9 +246,9 @@ impl Step<'_, '_> {
             VolumeOperation { node: Some(node), parts, users, message: String::new(), blocker: None, ..waiting };
 
         let is_backup = matches!(started.request, Request::BackUp { .. });
-        if is_backup
-            && unfinished_backups(tables).filter(|backup| backup.node == Some(node)).count() >= BACKUPS_PER_NODE_MAX
-        {
+        let is_busy =
+            |backup: &&VolumeOperation| backup.node == Some(node) && joint_pause::ready_since(backup).is_none();
+        if is_backup && unfinished_backups(tables).filter(is_busy).count() >= BACKUPS_PER_NODE_MAX {
             return Ok(());
         }
         // The choice has added claims, such as the node and the other volumes of the same tasks.
@@ -355,6 +360,11 @@ impl Step<'_, '_> {
             None if relay::must_change(self.tables, &self.operation) => return self.enter(Phase::Copying),
             None => {}
         }
+        if let Some(since) = joint_pause::ready_since(&self.operation)
+            && self.wakeup.has_passed(since, joint_pause::WAIT_MAX, self.now)
+        {
+            return self.draft.put(joint_pause::with_state(&self.operation, PauseState::Alone));
+        }
         let Some((name, since)) = self.down_node()? else {
             return if self.operation.retries == 0 { self.wait(String::new()) } else { Ok(()) };
         };
@@ -418,6 +428,7 @@ impl Step<'_, '_> {
             }
             Request::SetTarget { .. } => outcome::set_target(draft, operation, output)?,
             Request::Prune { .. } | Request::Verify => return findings::end_check(draft, operation, &output),
+            Request::Duplicate { .. } => return self.switch(),
             Request::TestCommand(_) => {}
         }
         self.succeed()

@@ -6,6 +6,7 @@ mod collisions;
 mod conditions;
 mod copies;
 mod directories;
+mod joint_pause;
 mod moves;
 mod remedies;
 mod reverted;

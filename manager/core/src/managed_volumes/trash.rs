@@ -6,6 +6,7 @@ use std::time::Duration;
 use skep_model::condition::ConditionKind;
 use skep_model::managed_volume::{CopyState, TRASH_PERIOD, Trash, TrashId, TrashReason, VolumeCopy};
 use skep_model::units::ByteSize;
+use skep_model::volume_operation::Request;
 use skep_model::{ManagedVolume, NodeId, Timestamp, VolumeOperation};
 use skep_tables::{Key, Tables, Transaction};
 
@@ -117,7 +118,7 @@ fn may_be_needed(tables: &Tables, volume: &ManagedVolume) -> bool {
     let is_in_doubt =
         |copy: &VolumeCopy| !reverted::is_up(tables, copy) || failed_restore::of_copy(tables, copy.id).is_some();
     let uses_it = |operation: &VolumeOperation| {
-        matches!(operation.request, skep_model::volume_operation::Request::Promote { .. })
+        matches!(operation.request, Request::Promote { .. } | Request::Duplicate { .. })
             && !operation.phase.has_ended()
             && operation.volumes().contains(volume.name.as_str())
     };
@@ -149,9 +150,11 @@ pub(super) fn with_twins<'a>(tables: &'a Tables, first: Entry<'a>) -> Vec<Entry<
 }
 
 /// Returns the copies that a recovery makes current, in groups that belong together. `id` is the start of a
-/// [`TrashId`], or empty. Without `names`, all volumes with that ID are recovered.
+/// [`TrashId`] or of a copy's ID, or empty. Without `names`, all volumes with that ID are recovered.
 pub(super) fn select<'a>(tables: &'a Tables, names: &[String], id: &str) -> Result<Vec<Vec<Entry<'a>>>, ControlError> {
-    let matching: Vec<Entry<'_>> = entries(tables).filter(|entry| entry.trash.id.to_string().starts_with(id)).collect();
+    let has_id =
+        |entry: &Entry<'_>| entry.trash.id.to_string().starts_with(id) || entry.copy.id.to_string().starts_with(id);
+    let matching: Vec<Entry<'_>> = entries(tables).filter(has_id).collect();
     let with_id = if id.is_empty() { String::new() } else { format!(" with the ID {id}") };
     let missing = |what: String| {
         ControlError::new(ControlErrorKind::NotFound, format!("the trash has {what}{with_id}: see 'skep volume trash'"))

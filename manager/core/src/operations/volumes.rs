@@ -79,6 +79,13 @@ fn claims(tables: &Tables, operation: &VolumeOperation) -> Vec<(Resource, Claim)
         // A backup that is recorded during a check would seem to be missing from its listing.
         Request::Verify => vec![(Resource::BackupTarget, Shared), (Resource::BackupList, Exclusive)],
         Request::SetTarget { .. } | Request::Prune { .. } => vec![(Resource::BackupTarget, Exclusive)],
+        // An update would replace the standby copy while it is read.
+        Request::Duplicate { copy: None, .. } => [volumes(Exclusive), destination(operation.node)].concat(),
+        Request::Duplicate { copy: Some(_), ref new_name, .. } => {
+            let new = ManagedVolumeId::of(new_name);
+            let claim = |id| (Resource::Volume(id), if id == new { Exclusive } else { Shared });
+            ids.iter().copied().map(claim).chain(destination(operation.node)).collect()
+        }
         Request::TestCommand(_) => Vec::new(),
     }
 }
@@ -114,6 +121,7 @@ fn title(operation: &VolumeOperation) -> String {
         Request::BackUp { .. } => format!("backup of {volumes}"),
         Request::BackUpCluster => "backup of the cluster's state".to_owned(),
         Request::Restore { .. } => format!("restore of {volumes}"),
+        Request::Duplicate { ref volume, ref new_name, .. } => format!("restore of {volume} as {new_name}"),
         Request::SetTarget { .. } => "setup of the backup target".to_owned(),
         Request::Prune { .. } => "pruning of backups".to_owned(),
         Request::Verify => "check of the backups".to_owned(),

@@ -14,6 +14,7 @@ use skep_tables::Tables;
 
 use super::placement::Refusals;
 use super::{failures, ports, runs};
+use crate::managed_volumes::mounts::is_irreplaceable;
 use crate::services::orchestrator::{dependencies, readiness};
 
 /// Maximum length of a chain of dependencies that is followed to its cause.
@@ -134,6 +135,8 @@ pub(super) fn find(tables: &Tables, service: &Service, refusals: &Refusals, now:
         if let Some(reason) = find_waiting_reason(tables, service, refusals).or_else(plain) {
             add(ProblemKind::Update, format!("the update of service {name} waits"), reason);
         }
+    } else if let Some(reason) = violated_constraint(tables, service, &tasks) {
+        add(ProblemKind::Tasks, format!("service {name} runs, but could not start again"), reason);
     }
     if let Some(update) = update.filter(|update| update.state.is_paused()) {
         let mut reason = failures::of_latest(tables, service, &tasks).unwrap_or_else(|| Problem::new(&update.message));
@@ -166,6 +169,21 @@ fn without_ready_task(tables: &Tables, service: &Service, tasks: &[&Task]) -> Op
     let remedy = format!("Read the log with 'skep logs {}', and check its x-ready.", service.spec.name);
     Some(Problem { remedy, ..Problem::new(reasons.next()?) })
         .map(|problem| Problem { evidence: reasons.collect(), ..problem })
+}
+
+/// Returns the reason if a task only stays on its node because its data is there.
+fn violated_constraint(tables: &Tables, service: &Service, tasks: &[&Task]) -> Option<Problem> {
+    let template = &service.spec.task_template;
+    tasks.iter().filter(|task| is_irreplaceable(task) && task.spec == *template).find_map(|task| {
+        let node = node_of(tables, task)?;
+        let is_violated = |text: &&String| text.parse::<Constraint>().is_ok_and(|parsed| !parsed.is_satisfied_by(node));
+        let constraint = template.placement.constraints.iter().find(is_violated)?;
+        let name = node.display_name();
+        Some(Problem {
+            remedy: "Change the node or the constraint, or move the data with 'skep volume move'.".to_owned(),
+            ..Problem::new(format!("its data is on node {name}, which no longer satisfies {constraint}"))
+        })
+    })
 }
 
 fn is_pending(task: &Task) -> bool {

@@ -16,8 +16,8 @@ use skep_manager_core::routes;
 use skep_manager_core::services::allocator;
 use skep_model::expansion::{TemplateContext, TemplateNode};
 use skep_model::overlay::{
-    Digests, Fingerprint, LastResort, NetworkObject, NetworkObjectKey, OverlayAttachment, OverlayNetwork, OverlayService,
-    OverlayTask, Peer, ServiceNetwork,
+    Digests, Fingerprint, LastResort, NetworkObject, NetworkObjectKey, OverlayAttachment, OverlayNetwork,
+    OverlayService, OverlayTask, Peer, ServiceNetwork,
 };
 use skep_model::port::PortConfig;
 use skep_model::readiness::TaskReadiness;

@@ -88,6 +88,20 @@ fn each_copy_is_restored_from_its_newest_backup_in_the_repository() {
 }
 
 #[test]
+fn second_replica_of_a_volume_waits_for_another_node() {
+    let Object::ManagedVolume(first) = volume("data", 1, Slot::Replica(1), &[]) else { unreachable!() };
+    let Object::ManagedVolume(second) = volume("data", 2, Slot::Replica(2), &[]) else { unreachable!() };
+    let copies = vec![first.copies[0].clone(), second.copies[0].clone()];
+    let objects = vec![ManagedVolume { copies, ..Arc::unwrap_or_clone(first) }.into()];
+    let (_, report) = plan(objects, vec![backup("data", "1", 20), backup("data", "2", 30)]);
+    assert_eq!(report.restored_volumes, [backup("data", "1", 20)]);
+    assert_eq!(
+        report.warnings,
+        ["replica 2 of volume data needs another node: join one, and run 'skep restore data --from data@30'"]
+    );
+}
+
+#[test]
 fn only_jobs_that_services_wait_for_run_again() {
     let job =
         |spec: &mut ServiceSpec| spec.mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 };

@@ -17,8 +17,18 @@ use crate::stream::json_line;
 use crate::{ApiError, DaemonState, State, node_calls};
 
 /// The ends of the paths that change nothing although they use POST, or that belong to a recorded request.
-const UNRECORDED: [&str; 8] =
-    ["/resize", "/wait", "/plan", "/v1/connection", "/redemption", "/v1/cleanup", "/session", "/agents"];
+const UNRECORDED: [&str; 10] = [
+    "/resize",
+    "/wait",
+    "/plan",
+    "/restore-plan",
+    "/restore-warnings",
+    "/v1/connection",
+    "/redemption",
+    "/v1/cleanup",
+    "/session",
+    "/agents",
+];
 /// The ends of the paths that give access to credentials or to a container although they use GET.
 const RECORDED_READS: [&str; 5] = ["/archive", "/attach/ws", "/export", "/backups/key", "/unlockkey"];
 /// The starts of the routes that `skep history` leaves out: they prepare a release, which has its own event, or

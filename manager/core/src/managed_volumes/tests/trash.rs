@@ -209,3 +209,42 @@ fn emptying_the_trash_of_one_node_keeps_that_of_the_others() {
     lab.follow(text.split("See what").next().unwrap());
     assert_eq!(lab.copies("data"), "n2:Trashed");
 }
+
+#[test]
+fn every_kind_of_copy_becomes_a_new_volume_while_the_service_goes_on() {
+    let duplicate = |lab: &mut Lab, copy, new_name: &str| {
+        let scope = super::super::RestoreScope::Copy { name: "data".into(), copy, new_name: new_name.into() };
+        lab.run(VolumeCommand::Restore { scope, node: None })
+    };
+    let mut lab = with_standby();
+    duplicate(&mut lab, None, "of-standby").unwrap();
+    assert_eq!((lab.copies("of-standby").as_str(), lab.slots()), ("n1:Current", vec![2]));
+    assert!(duplicate(&mut lab, None, "of-standby").unwrap_err().contains("already exists"));
+    let old = Some(lab.current());
+    assert!(duplicate(&mut lab, old, "of-current").unwrap_err().contains("in use"));
+
+    lab.set_state(2, NodeState::Down);
+    lab.run(VolumeCommand::Promote { volume: "data".into(), copy: None, force: false }).unwrap();
+    assert!(duplicate(&mut lab, old, "of-outdated").unwrap_err().contains("node n2 is down"));
+    lab.set_state(2, NodeState::Ready);
+    duplicate(&mut lab, old, "of-outdated").unwrap();
+    assert_eq!(lab.copies("of-outdated"), "n2:Current");
+    assert!(lab.copies("data").contains("n1:Current") && lab.copies("data").contains("n2:Outdated"));
+}
+
+#[test]
+fn restore_says_if_it_nearly_fills_the_disk() {
+    use skep_model::node::DiskUsage;
+    use skep_model::units::ByteSize;
+    for (free, expected) in [(50, ""), (14, "nearly fills the disk of node n2"), (9, "probably does not fit")] {
+        let mut lab = with_backups();
+        let mut volume = lab.volume("data").clone();
+        volume.backups[0].size = ByteSize(10 << 30);
+        lab.world.write(vec![Action::Update(volume.into())]);
+        let disk = DiskUsage { used: ByteSize((100 - free) << 30), free: ByteSize(free << 30) };
+        lab.world.node(2, |node| node.description.disk = disk);
+        let warnings = super::super::restore_warnings(&lab.world.tables, &super::super::RestoreScope::All, None);
+        let text = warnings.unwrap().concat();
+        assert!(text.contains(expected) && text.is_empty() == expected.is_empty(), "{text}");
+    }
+}

@@ -179,7 +179,9 @@ impl<'a> Recorder<'a> {
             (None, TaskState::Failed | TaskState::Rejected) => {
                 (EventKind::Crash, format!("{name} {}", describe_failure(new)))
             }
-            (None, TaskState::Complete) if new.job_iteration.is_none() && should_keep_running && !new.has_ended_on_purpose() => {
+            (None, TaskState::Complete)
+                if new.job_iteration.is_none() && should_keep_running && !new.has_ended_on_purpose() =>
+            {
                 (EventKind::Crash, format!("{name} exited with code 0"))
             }
             (None, _) => return,
@@ -238,6 +240,9 @@ impl<'a> Recorder<'a> {
             Request::BackUpCluster => (EventKind::Backup, "the backup of the cluster's state".to_owned()),
             Request::Verify => (EventKind::Backup, "the check of the backups".to_owned()),
             Request::Restore { .. } => (EventKind::Change, format!("the restore of {names}")),
+            Request::Duplicate { volume, new_name, .. } => {
+                (EventKind::Change, format!("the restore of {volume} as {new_name}"))
+            }
             Request::Move { to, .. } => (EventKind::Change, format!("the move of {names} to {}", self.node_name(*to))),
             Request::Promote { .. } => (EventKind::Failover, format!("the switch to another copy of {names}")),
             Request::UpdateStandby { .. } if new.phase == Phase::Failed => {

@@ -230,7 +230,8 @@ fn delay(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, history: &[&TaskChan
         return Duration::ZERO;
     }
     let policy = plan.service.spec.task_template.restart_policy.as_ref();
-    let is_restarted_at_once = predecessor(history).is_some_and(|task| task.follows_compose && task.has_ended_on_purpose());
+    let is_restarted_at_once =
+        predecessor(history).is_some_and(|task| task.follows_compose && task.has_ended_on_purpose());
     let default = if is_restarted_at_once { Duration::ZERO } else { DELAY };
     let base = policy.and_then(|policy| policy.delay).map_or(default, skep_model::units::Nanos::duration);
     let failed = failures_in_a_row(plan, cluster, history);

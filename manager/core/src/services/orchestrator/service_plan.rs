@@ -147,6 +147,7 @@ impl ServicePlan {
             let violates_constraints = cluster.tables.nodes.get(node_id).is_some_and(|node| {
                 node.spec.availability == skep_model::Availability::Active
                     && !newly_excluded.contains(&node_id)
+                    && (allows_fresh_volumes || !mounts::is_irreplaceable(&change.task))
                     && constraints.iter().any(|constraint| !constraint.is_satisfied_by(node))
             });
             let drained = change.task.volumes.iter().any(|attached| {
@@ -359,7 +360,8 @@ impl ServicePlan {
         let spec = &self.service.spec;
         let follows_compose = follows_compose(cluster.tables, self.service.owner);
         // If an adoption fails, Docker's container takes over again, with its own data.
-        let adoption = cluster.tables.application_name(self.service.owner).and_then(|name| cluster.tables.adoptions.by_name(name));
+        let adoption =
+            cluster.tables.application_name(self.service.owner).and_then(|name| cluster.tables.adoptions.by_name(name));
         let can_return_to_docker = adoption.is_some_and(|adoption| !adoption.phase.has_ended());
 
         let task = Task {

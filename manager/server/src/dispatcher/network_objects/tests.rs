@@ -126,7 +126,8 @@ fn task_of_a_silent_node_is_a_last_resort_unless_it_is_fenced_or_its_data_was_gi
         tx.create(cluster());
         let mut spec = ServiceSpec::default();
         Arc::make_mut(&mut spec.task_template).container.image = "web".into();
-        skep_manager_core::services::service::create(tables, tx, ServiceId::from_u128(1), Owner::Cluster, spec).unwrap();
+        skep_manager_core::services::service::create(tables, tx, ServiceId::from_u128(1), Owner::Cluster, spec)
+            .unwrap();
     });
     for (desired_state, has_volume, exclusive, expected) in [
         (TaskState::Running, true, false, true),
