@@ -33,7 +33,7 @@ pub(super) async fn restore(client: &Client, mut request: RestoreRequest, args: 
 
     let warnings: Vec<String> = client.post_json(&format!("{BACKUPS_PATH}/restore-warnings"), &request).await?;
     warnings.iter().for_each(|warning| print_warning(escape_controls(warning)));
-    if let Some(question) = question.or((!warnings.is_empty()).then_some("The restore has these risks.")) {
+    if let Some(question) = question.or_else(|| (!warnings.is_empty()).then_some("The restore has these risks.")) {
         confirm(args.yes, question)?;
     }
 

@@ -207,7 +207,7 @@ fn lab_with_fragile_preview(container: &str) -> CommandLab {
 #[test]
 fn reboot_does_not_wait_for_a_preview() {
     let mut lab = lab_with_fragile_preview("");
-    let command = reboots::RebootCommand::Start { nodes: vec![HOME], options: RebootOptions::default() };
+    let command = RebootCommand::Start { nodes: vec![HOME], options: RebootOptions::default() };
     lab.run(ROOT, Command::Reboot { command }).unwrap();
     for _ in 0..20 {
         lab.0.write(reboots::plan(&lab.0.tables, &Quorum::default(), lab.0.now).actions);

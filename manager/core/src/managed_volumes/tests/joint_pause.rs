@@ -52,7 +52,7 @@ impl Lab {
         self.backup_work().into_values().map(|(_, _, order)| order).collect()
     }
 
-    fn answer(&mut self, volume: &str, outcome: impl FnOnce(WorkOutput) -> Result<WorkOutput, WorkError>) {
+    fn answer_backup(&mut self, volume: &str, outcome: impl FnOnce(WorkOutput) -> Result<WorkOutput, WorkError>) {
         let (id, work, _) = self.backup_work().remove(volume).unwrap();
         let result = WorkResult { id: work.id, outcome: outcome(self.output(&work.action)) };
         self.world.write(orders::record_result(&self.world.tables, id, result, self.world.now).actions);
@@ -60,7 +60,7 @@ impl Lab {
     }
 
     fn report_pause(&mut self, volume: &str, report: PauseReport) {
-        self.answer(volume, |_| Ok(WorkOutput { pause_report: Some(report), ..WorkOutput::default() }));
+        self.answer_backup(volume, |_| Ok(WorkOutput { pause_report: Some(report), ..WorkOutput::default() }));
     }
 
     fn warnings_of_restore(&self) -> String {
@@ -86,22 +86,22 @@ fn nothing_is_frozen_until_all_are_ready_and_nothing_thawed_until_all_are_frozen
         lab.report_pause(volume, report);
         assert_eq!(lab.pause_orders(), [order; 2]);
     }
-    lab.answer("db", Ok);
+    lab.answer_backup("db", Ok);
     assert_eq!(lab.pause_orders(), [Thaw]);
-    lab.answer("files", Ok);
+    lab.answer_backup("files", Ok);
     assert_eq!(lab.warnings_of_restore(), "");
 }
 
 #[test]
 fn after_a_failed_pause_the_database_goes_first_and_the_restore_says_so() {
     let mut lab = shop();
-    lab.answer("db", |_| Err(WorkError { message: "not frozen in time".into(), is_temporary: true }));
+    lab.answer_backup("db", |_| Err(WorkError { message: "not frozen in time".into(), is_temporary: true }));
     lab.pass(5);
     assert_eq!(lab.pause_orders(), [Alone, Wait]);
-    lab.answer("db", |output| Ok(without_joint_pause(output)));
+    lab.answer_backup("db", |output| Ok(without_joint_pause(output)));
     assert_eq!(lab.pause_orders(), [Alone]);
     lab.pass(7);
-    lab.answer("files", |output| Ok(without_joint_pause(output)));
+    lab.answer_backup("files", |output| Ok(without_joint_pause(output)));
     assert!(lab.warnings_of_restore().contains("were not backed up in one pause"), "{}", lab.warnings_of_restore());
 }
 
