@@ -419,7 +419,11 @@ impl TaskRunner {
                     let _ = tokio::time::timeout_at(deadline, self.await_listening(running.pid)).await;
                 }
                 self.await_exposed_port(running.pid, started).await;
-                self.report(TaskState::Running, "started");
+                // These waits also end if the program exits. The task must then not take the place of a working one.
+                match self.engine.containers().inspect(&self.name()).map(|container| container.state) {
+                    Ok(state @ ContainerState::Exited(_)) => self.handle_end(&state).await,
+                    Ok(_) | Err(_) => self.report(TaskState::Running, "started"),
+                }
             }
             ContainerWaitOutcome::State(state) => self.handle_end(&state).await,
             ContainerWaitOutcome::Removed => self.report_gone("starting", FailureKind::Start),

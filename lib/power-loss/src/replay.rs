@@ -197,7 +197,10 @@ impl Replay<'_> {
             }
             "open" => self.open(call, self.path(None, call.bytes(0)), call.text(1)),
             "creat" => self.open(call, self.path(None, call.bytes(0)), "O_CREAT|O_TRUNC"),
-            "openat" => self.open(call, self.path(Some(call.text(0)), call.bytes(1)), call.text(2)),
+            "openat" | "openat2" => {
+                let flags = call.text(2).trim_start_matches("{flags=");
+                self.open(call, self.path(Some(call.text(0)), call.bytes(1)), flags)
+            }
             "close" => {
                 self.open.remove(&call.number(0));
                 false

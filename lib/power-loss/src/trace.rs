@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 /// The recorded system calls.
-pub(crate) const CALLS: &str = "open,openat,creat,close,dup,lseek,write,pwrite64,writev,ftruncate,fallocate,fsync,\
-    fdatasync,syncfs,sync,rename,renameat,renameat2,unlink,unlinkat,mkdir,mkdirat,rmdir,link,linkat,symlink,symlinkat";
+pub(crate) const CALLS: &str = "open,openat,openat2,creat,close,dup,lseek,write,pwrite64,writev,ftruncate,fallocate,\
+    fsync,fdatasync,syncfs,sync,rename,renameat,renameat2,unlink,unlinkat,mkdir,mkdirat,rmdir,link,linkat,symlink,symlinkat";
 
 /// The start or the successful end of a system call.
 #[derive(Debug, PartialEq)]

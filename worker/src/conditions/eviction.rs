@@ -133,7 +133,11 @@ impl PausedTasks {
 
         tracing::warn!(name, size = amount(size, unit), directory, "paused a task that was filling the disk");
         if let Err(error) = fs::create_dir_all(&self.dir).and_then(|()| fs::write(self.dir.join(&name), &directory)) {
-            tracing::warn!(name, %error, "cannot record a paused task: another daemon would not resume it");
+            tracing::warn!(
+                name,
+                error = with_causes(&error),
+                "cannot record a paused task: another daemon would not resume it"
+            );
         }
         self.tasks.insert(name, directory);
     }

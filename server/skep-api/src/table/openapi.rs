@@ -127,17 +127,24 @@ impl Operation<'_> {
     }
 }
 
-/// Puts each object or array with a single entry on one line.
+/// Puts each object or array on one line if it has a single entry, or if its entries are short.
 fn join_short_values(json: &str) -> String {
+    const ENTRIES_LEN_MAX: usize = 80;
     let mut lines: Vec<String> = Vec::new();
+    let mut starts = Vec::new();
     for line in json.lines() {
-        match &mut lines[..] {
-            [.., start, entry] if start.ends_with(['{', '[']) && line.trim_start().starts_with(['}', ']']) => {
-                start.extend([entry.trim_start(), line.trim_start()]);
-                lines.pop();
+        if line.trim_start().starts_with(['}', ']']) {
+            let start: usize = starts.pop().unwrap();
+            let entries = Vec::from_iter(lines[start + 1..].iter().map(|entry| entry.trim_start())).join(" ");
+            if lines.len() == start + 2 || entries.len() <= ENTRIES_LEN_MAX {
+                lines.truncate(start + 1);
+                lines[start].extend([entries.as_str(), line.trim_start()]);
+                continue;
             }
-            _ => lines.push(line.to_owned()),
+        } else if line.ends_with(['{', '[']) {
+            starts.push(lines.len());
         }
+        lines.push(line.to_owned());
     }
     lines.join("\n") + "\n"
 }

@@ -147,10 +147,8 @@ fn preview_cannot_open_the_port_of_unencrypted_networks() {
     allow_previews(&mut lab, ROOT, 1);
     preview(&mut lab, "ci", up("a"));
     for (user, encrypted) in [(ROOT, "false"), ("ci", "false"), ("ci", "true")] {
-        let mut network = NetworkSpec { name: format!("{PREVIEW}_default"), ingress: false, ..NetworkSpec::ingress() };
-        network.driver.options.insert("encrypted".into(), encrypted.into());
         let mut deployment = Deployment { is_preview: true, ..deployment(PREVIEW, vec![preview_web("", "")]) };
-        deployment.networks.push(network);
+        deployment.networks[0].driver.options.insert("encrypted".into(), encrypted.into());
         let error = lab.deploy(user, deployment).err().map(|error| error.message).unwrap_or_default();
         assert!(if encrypted == "true" { error.is_empty() } else { error.contains("is not encrypted") }, "{error}");
     }
