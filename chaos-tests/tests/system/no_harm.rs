@@ -87,12 +87,14 @@ fn neither_a_stopped_daemon_nor_a_shutdown_costs_a_write() {
 volumes: {{data: {{x-standby: {{every: 10m, failover: {{max-loss: 1h}}}}}}}}"
     );
     manager.write("compose.yaml", &compose);
-    manager.ok("skep node update --availability pause n1; skep up; skep node activate n1");
+    manager
+        .ok("skep node update --availability pause n1; sed 's/{x-standby.*/{}}/' compose.yaml | skep up -f - -p shop");
+    manager.ok("skep node activate n1; skep up");
     manager.awaits("skep status | grep ^shop_data", " second");
     manager.ok("skep exec db sh -c 'echo order >>/data/log'");
 
     home.stop_daemon();
-    manager.awaits("skep why | xargs", "still answers through its tunnels");
+    manager.awaits("skep why | tr -s '[:space:]' ' '", "still answers through its tunnels");
     home.start_daemon();
     manager.awaits("skep exec db cat /data/log", "order");
 
@@ -128,7 +130,7 @@ fn volumes_of_an_application_come_back_from_one_moment_and_every_copy_can_be_rea
     manager.awaits("skep exec web ls /waits", "/waits");
     let late = manager.ok("skep exec db sh -c 'sleep 3; tail -1 /data/clock'").trim().parse::<u64>().unwrap();
     manager.ok("skep exec web touch /go");
-    manager.awaits("skep backup ls | grep -c 'shop_\\(rows\\|files\\)'", "2");
+    manager.awaits("skep restore -p shop --format '{{.Kind}}' | grep -c ^backup", "2");
 
     let id = manager.ok("skep restore rows --format '{{.ID}}'");
     let output = manager.ok(&format!("skep restore -p shop --from {} --yes 2>&1", id.trim()));
@@ -145,6 +147,6 @@ fn volumes_of_an_application_come_back_from_one_moment_and_every_copy_can_be_rea
 
     // The database cannot start anywhere else, so a mistake in its node's labels leaves it running.
     manager.ok("skep node update --label-rm db n2");
-    manager.awaits("skep why db | xargs", "no longer satisfies node.labels.db==yes");
+    manager.awaits("skep why db | tr -s '[:space:]' ' '", "no longer satisfies node.labels.db==yes");
     assert_eq!(worker.ok("skep ps -q"), container);
 }
