@@ -24,7 +24,7 @@ PROGRAM = '$(abspath $(or $(SKEP_BIN),$(BINARY)))'
 # See scripts/test and scripts/soak.
 BUILD = small
 TIERS = test,test-all
-PARTS = system stories docker upgrade seeds machines
+PARTS = system stories docker control upgrade seeds machines
 UPGRADE_FROM = e15ac829
 SECONDS ?= 60
 

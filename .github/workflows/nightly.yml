@@ -16,7 +16,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [system, docker, upgrade, seeds, machines]
+        part: [system, docker, control, upgrade, seeds, machines]
     steps:
       - uses: actions/checkout@v4
         with:
