@@ -202,7 +202,7 @@ volumes: {data: {x-standby: {every: 1h}}, wal: {x-standby: {every: 1h}}, uploads
     shell.awaits("skep restore --format '{{.Kind}} {{.Volume}}'", "standby shop_wal");
     shell.ok("skep volume rm --trash --yes shop_data shop_wal; skep down --volumes --yes");
     shell.ok("skep restore shop_data --from trash --yes");
-    shell.fails("skep restore shop_data --from trash --yes", "add --discard-data");
+    shell.fails("skep restore shop_data --from trash --yes", "has already been restored");
 
     for line in shell.ok("skep restore --format json 2>/dev/null").lines() {
         let row: serde_json::Value = serde_json::from_str(line).unwrap();

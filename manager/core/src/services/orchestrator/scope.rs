@@ -274,8 +274,10 @@ pub(super) fn awaited_events(tables: &Tables, service: &Service, changes: &[Task
     let tasks = || changes.iter().map(|change| &*change.task);
     let waiting = |state| tasks().filter(move |task| task.is_runnable() && task.status.state == state);
     let is_global = matches!(service.spec.mode, ServiceMode::Global | ServiceMode::GlobalJob);
+    // A running task with an error is on a lost node, and stays until another node can take its place.
+    let is_stranded = waiting(TaskState::Running).any(|task| !task.status.error.is_empty());
     let events = [
-        (is_global || waiting(TaskState::Pending).next().is_some(), Event::Nodes),
+        (is_global || is_stranded || waiting(TaskState::Pending).next().is_some(), Event::Nodes),
         (waiting(TaskState::Pending).any(competes), Event::Resources),
         (waiting(TaskState::New).next().is_some() || waiting(TaskState::Pending).any(joins_networks), Event::Addresses),
         (uses_volumes(tables, service) || tasks().any(|task| has_volumes(&task.spec)), Event::Volumes),

@@ -127,8 +127,8 @@ impl ServicePlan {
     /// Stops tasks that may no longer run on their node. Their slots get new tasks.
     ///
     /// There are two exceptions. Tasks that violate newly changed constraints are left to the
-    /// rolling update. A task on a lost node is kept if it has local volumes there or belongs to a
-    /// global service: no other node can run it, and it may still be running when the node returns.
+    /// rolling update. A task on a lost node is kept if no other node can run it, because it may still be running when the
+    /// node returns. That applies to local volumes, to global services, and under `skep up` to constraints.
     pub(super) fn stop_misplaced_tasks(&mut self, cluster: &ClusterSnapshot<'_>, wakeup: &mut NextWakeup) {
         let allows_fresh_volumes = self.service.spec.fresh_volumes;
         let constraints = self.constraints();
@@ -154,11 +154,15 @@ impl ServicePlan {
                 let volume = cluster.tables.csi_volumes.get(attached.id);
                 volume.is_some_and(|volume| volume.spec.cluster.availability == skep_model::Availability::Drain)
             });
+            let is_only_place = |_: &String| change.task.follows_compose && !has_place(cluster, &service, &constraints);
             let waits = match change.task.slot {
                 _ if !cluster.is_lost(node_id) => None,
-                Slot::Node(_) => global_outage(cluster, &service, &change.task),
-                Slot::Replica(_) if allows_fresh_volumes => None,
-                Slot::Replica(_) => local_volumes::outage(cluster, &change.task, wakeup),
+                Slot::Node(_) => outage(cluster, &service, &change.task),
+                Slot::Replica(_) if allows_fresh_volumes => {
+                    outage(cluster, &service, &change.task).filter(is_only_place)
+                }
+                Slot::Replica(_) => local_volumes::outage(cluster, &change.task, wakeup)
+                    .or_else(|| outage(cluster, &service, &change.task).filter(is_only_place)),
             };
             match waits {
                 Some(reason) if !drained && change.task.status.error == reason => {}
@@ -433,16 +437,26 @@ impl ServicePlan {
     }
 }
 
-/// Explains why the task of a global service waits for its lost node. Returns `None` if the task
+/// Explains why a task that no other node can run waits for its lost node. Returns `None` if the task
 /// cannot go on when the node returns, or holds a cluster volume that other nodes may need.
-fn global_outage(cluster: &ClusterSnapshot<'_>, service: &Service, task: &Task) -> Option<String> {
+fn outage(cluster: &ClusterSnapshot<'_>, service: &Service, task: &Task) -> Option<String> {
     let node = cluster.tables.nodes.get(task.node_id?)?;
-    let can_go_on = service.spec.mode == ServiceMode::Global
+    let can_go_on = !service.spec.mode.is_job()
         && node.spec.availability != skep_model::Availability::Drain
         && task.status.state == TaskState::Running
         && task.volumes.is_empty()
         && !is_dirty(service, task);
     can_go_on.then(|| format!("node {} is down", node.description.hostname))
+}
+
+/// Returns whether a node that takes new tasks satisfies the constraints of a service, and has its files.
+fn has_place(cluster: &ClusterSnapshot<'_>, service: &Service, constraints: &[Constraint]) -> bool {
+    let files_node = crate::managed_volumes::bind_mounts::files_node(cluster.tables, &service.spec.task_template);
+    cluster.tables.nodes.iter().any(|node| {
+        node.accepts_tasks()
+            && files_node.is_none_or(|id| id == node.id)
+            && constraints.iter().all(|constraint| constraint.is_satisfied_by(node))
+    })
 }
 
 /// Returns the service's name and aliases if it has exactly one replica, and otherwise an empty

@@ -636,3 +636,26 @@ fn job_that_has_completed_does_not_run_again_if_the_clock_was_set_back() {
     }
     assert_eq!(world.tables.tasks.iter().filter(|task| task.is_done()).count(), 1);
 }
+
+#[test]
+fn task_of_skep_up_stays_on_its_lost_node_until_another_node_may_run_it() {
+    let mut spec = replicated(1);
+    std::sync::Arc::make_mut(&mut spec.task_template).placement.constraints = vec!["node.labels.web==yes".into()];
+    let label = |node: &mut skep_model::Node| drop(node.spec.labels.insert("web".into(), "yes".into()));
+    let mut world = World::new(2, spec);
+    world.on_start = |task| task.follows_compose = true;
+    world.node(1, label);
+    world.settle();
+    let runnable = |world: &World| {
+        Vec::from_iter(world.tables.tasks.iter().filter(|task| task.is_runnable()).map(|task| (task.id, task.node_id)))
+    };
+    let before = runnable(&world);
+
+    let now = world.now;
+    world.node(1, |node| (node.status.state, node.status.since) = (NodeState::Down, now));
+    world.pass(Duration::from_secs(60));
+    assert_eq!(runnable(&world), before);
+    world.node(2, label);
+    world.pass(Duration::from_secs(60));
+    assert!(matches!(runnable(&world)[..], [(_, Some(node))] if node == NodeId::from_u128(2)));
+}
