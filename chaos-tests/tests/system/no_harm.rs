@@ -83,7 +83,8 @@ fn neither_a_stopped_daemon_nor_a_shutdown_costs_a_write() {
     let (manager, home) = (terminal(cluster.host(1)), cluster.host(2));
     let serve = "trap \"echo stopped >>/data/log; exit\" TERM; while :; do sleep 0.1; done";
     let compose = format!(
-        "services: {{db: {{{SERVER}, command: [sh, -c, '{serve}'], volumes: ['data:/data'], x-exclusive: true}}}}
+        "services: {{db: {{{SERVER}, command: [sh, -c, '{serve}'], volumes: ['data:/data'], x-exclusive: true}},
+  web: {{{SERVER}, command: httpd -f, ports: ['8080:80']}}}}
 volumes: {{data: {{x-standby: {{every: 10m, failover: {{max-loss: 1h}}}}}}}}"
     );
     manager.write("compose.yaml", &compose);
@@ -101,7 +102,7 @@ volumes: {{data: {{x-standby: {{every: 10m, failover: {{max-loss: 1h}}}}}}}}"
     let [data, run] = [home.data(), home.dir().join("run")].map(|path| path.display().to_string());
     home.ok(&["shutdown", "--data-root", &data, "--exec-root", &run]);
     home.power().cut();
-    manager.awaits("skep exec $(skep ps -q) cat /data/log", "order\nstopped");
+    manager.awaits("skep exec $(skep ps -qf name=shop_db) cat /data/log", "order\nstopped");
 }
 
 #[test]
