@@ -489,6 +489,10 @@ fn tasks_with(engine: &Engine, is_selected: fn(&ContainerState) -> bool) -> BTre
     containers.filter_map(|found| found.config.labels.get(TASK_ID_LABEL)?.parse().ok()).collect()
 }
 
+fn is_paused(state: &ContainerState) -> bool {
+    matches!(state, ContainerState::Running(running) if running.paused)
+}
+
 /// Stops the container of a task within its grace period, and removes it. Logs errors.
 pub async fn remove_task_container(engine: &Engine, container: String) {
     // If this fails, the removal tries SIGKILL and reports the error.
@@ -600,6 +604,7 @@ impl NodeUpdates {
         self.description.addresses = (self.host_addresses)();
         self.description.failing_loops = self.loops.stuck();
         self.description.answering_down_nodes = self.overlay.answering_down_nodes();
+        self.description.paused_tasks = tasks_with(&self.engine, is_paused);
         self.description.is_shutting_down = *self.is_shutting_down.borrow_and_update();
         self.update_disk();
         self.update_subnets();
@@ -652,6 +657,7 @@ impl NodeUpdates {
             || before != self.description.port_conflicts
             || standalone_users(&self.engine) != self.standalone_users
             || self.overlay.answering_down_nodes() != self.description.answering_down_nodes
+            || tasks_with(&self.engine, is_paused) != self.description.paused_tasks
             || host_state::needs_reboot() != self.description.needs_reboot
             || (self.host_addresses)() != self.description.addresses
             || self

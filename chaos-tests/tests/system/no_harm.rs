@@ -2,7 +2,7 @@
 
 use skep_chaos_tests::{Host, TestCluster, require_root};
 
-use crate::sick_nodes::terminal;
+use crate::sick_nodes::{mount_disk, terminal};
 
 const SERVER: &str = "image: busybox, init: true, restart: always";
 
@@ -150,4 +150,26 @@ fn volumes_of_an_application_come_back_from_one_moment_and_every_copy_can_be_rea
     manager.ok("skep node update --label-rm db n2");
     manager.awaits("skep why db | tr -s '[:space:]' ' '", "no longer satisfies node.labels.db==yes");
     assert_eq!(worker.ok("skep ps -q"), container);
+}
+
+#[test]
+fn deployment_asks_before_it_discards_the_files_of_a_paused_task() {
+    require_root!();
+    let cluster = TestCluster::new(1);
+    let host = cluster.host(1);
+    mount_disk(host, "400M", 4000);
+    host.start_daemon();
+    host.ok(&["swarm", "init", "--advertise-addr", host.addr()]);
+    host.import_busybox();
+    let shell = terminal(host);
+    let web = format!("{SERVER}, command: sleep 999, deploy: {{update_config: {{monitor: 100ms}}}}");
+    shell.write("compose.yaml", &format!("services: {{web: {{{web}}}}}"));
+    shell.ok("skep up; skep exec web sh -c 'mkdir /uploads; fallocate -l 1G /uploads/video' || true");
+    shell.awaits("skep why web", "has a paused task");
+
+    shell.write(
+        "compose.yaml",
+        &format!("services: {{web: {{{web}, volumes: ['up:/uploads']}}}}\nvolumes: {{up: {{}}}}"),
+    );
+    shell.fails("skep up --yes", "--accept lost-mount:shop_web");
 }

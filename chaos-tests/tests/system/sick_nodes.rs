@@ -230,6 +230,7 @@ fn only_task_that_fills_the_disk_is_paused_and_keeps_its_files() {
     shell.awaits("skep why | xargs", "It writes to /app/uploads, which is in no volume");
     let follow =
         |start: &str| shell.ok(&format!("$(skep why --format json | grep -o \"skep --node n1 {start} [^']*\")"));
+    shell.awaits("skep why hog", "has a paused task");
     follow("cp");
     shell.prints("cat rescued/photo; rm -r rescued", "cat");
 

@@ -111,7 +111,7 @@ fn init(command: Vec<String>) -> ExitCode {
         Ok(child) => child,
         Err(error) => {
             // A whole command line that was given as the name can have a password, and viewers read the log.
-            let name = program.split([' ', '\t', '\n', '=']).next().unwrap_or_default();
+            let name = program.split([' ', '\t', '\n', '=', ':']).next().unwrap_or_default();
             eprintln!("{name}{}: {error}", if name == program { "" } else { "…" });
             return ExitCode::from(if error.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 });
         }

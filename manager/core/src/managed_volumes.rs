@@ -8,7 +8,8 @@
 //! - `split` explains how to join the copies of a volume that should have only one.
 //! - `commands` and `schedule` create operations. `start` and `steps` carry them out.
 //! - `backup_plans` and `backup_sets` decide when backups are made, of what, and for how long they stay.
-//! - `joint_pause` captures all volumes of an application at one moment. `restores` checks a restore beforehand.
+//! - `joint_pause` captures all volumes of an application at one moment, and `joint_switch` restores them at one moment.
+//! - `restores` checks a restore beforehand.
 //! - `trash` keeps what was removed or replaced. `reverted` notices disks that have returned to an earlier state.
 //! - `directories` places the volumes that stand for a project's directory, and `rename` renames volumes.
 //! - `orders` tells the nodes what to do, and stores their results. `relay` keeps credentials away from workers.
@@ -30,6 +31,7 @@ pub(crate) mod findings;
 mod group;
 pub(crate) mod holds;
 mod joint_pause;
+mod joint_switch;
 mod last_writes;
 mod migrations;
 pub(crate) mod mounts;

@@ -47,6 +47,7 @@ pub(crate) enum Source<'a> {
 /// Returns all risks of a change.
 pub(crate) fn find(change: &Change<'_>) -> Vec<Risk> {
     let mut risks = mounts::lost_mounts(change);
+    risks.extend(mounts::paused_files(change));
     for new in specs(change.next) {
         let old = change.running.service(&new.name).map(|service| &service.spec);
         risks.extend(mounts::second_writers(change.after, old, new, &change.next.decided_volumes));

@@ -194,6 +194,10 @@ pub struct NodeDescription {
     #[serde(skip)]
     #[added]
     pub answering_down_nodes: BTreeSet<NodeId>,
+    /// The tasks whose containers are paused, by a user or because they fill the disk.
+    #[serde(skip)]
+    #[added]
+    pub paused_tasks: BTreeSet<TaskId>,
 }
 
 /// The usage of a file system, as `df` shows it. Both sizes are zero if it is unknown.

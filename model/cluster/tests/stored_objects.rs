@@ -114,6 +114,7 @@ fn node() -> Node {
             is_shutting_down: false,
             has_docker: false,
             answering_down_nodes: BTreeSet::new(),
+            paused_tasks: BTreeSet::new(),
             boot: None,
             needs_reboot: false,
             floating_ip_problem: None,

@@ -273,7 +273,17 @@ fn original_name(copy: &str) -> Option<&str> {
     if let Some(name) = copy.strip_suffix('~').or_else(|| copy.strip_prefix('#')?.strip_suffix('#')) {
         return Some(name);
     }
-    let (name, ending) = copy.rsplit_once(['.', '-', '_', ' ']).filter(|(_, ending)| COPY_ENDINGS.contains(ending))?;
+    // Names such as .env2, .env_prod and ".env (1)". Those with a dot have their own rule.
+    let ending =
+        copy.strip_prefix(DOTENV).filter(|rest| rest.starts_with(|first: char| first != '.' && !first.is_alphabetic()));
+    if ending.is_some_and(|ending| !EXAMPLES.iter().any(|example| ending.ends_with(example))) {
+        return Some(DOTENV);
+    }
+    let is_copy_ending = |ending: &str| {
+        let word = ending.trim_end_matches(|last: char| last.is_ascii_digit()).to_ascii_lowercase();
+        word.is_empty() || COPY_ENDINGS.contains(&word.as_str())
+    };
+    let (name, ending) = copy.rsplit_once(['.', '-', '_', ' ']).filter(|(_, ending)| is_copy_ending(ending))?;
     // Vim hides its swap file, unless the original is hidden, too.
     let is_hidden_by_vim = ending.starts_with("sw") && !is_dotenv(Path::new(name));
     Some(name.strip_prefix('.').filter(|_| is_hidden_by_vim).unwrap_or(name))

@@ -146,7 +146,11 @@ secrets: {file: {file: key}, variable: {environment: KEY}, external: {external: 
         for name in [".env~", "#.env#", ".env-old", ".env copy", ".envrc.bak~", "prod.env.orig", "key~", ".key.swp"] {
             assert!(!gets(name), "{name}");
         }
-        for name in ["index.html~", "app.env.ts", "key-utils.js", ".envoy", "~", ".bak"] {
+        for name in [".env2", ".env_prod", ".env-production", ".env (1)", "prod.env.1", "prod.env.BAK", "prod.env.bak2"]
+        {
+            assert!(!gets(name), "{name}");
+        }
+        for name in [".env-example", "index.html~", "app.env.ts", "key-utils.js", ".envoy", "~", ".bak"] {
             assert!(gets(name), "{name}");
         }
     }

@@ -43,10 +43,10 @@ impl ProgramError {
 
 /// Returns the part of a program's name that an error may quote, and a hint if that is not all of it.
 ///
-/// A usual mistake makes a whole command line or `VARIABLE=VALUE` the name. That can have a password, and viewers and the
+/// A usual mistake makes a whole command line, a URL or `VARIABLE=VALUE` the name. That can have a password, and viewers and the
 /// receivers of alerts see the errors of tasks.
 fn without_arguments(program: &str) -> (String, &'static str) {
-    match program.split_inclusive(|char: char| char.is_whitespace() || char == '=').next() {
+    match program.split_inclusive(|char: char| char.is_whitespace() || matches!(char, '=' | ':')).next() {
         Some(start) if start.len() < program.len() => {
             (format!("{start}…"), ": the first item of a command must only name the program, unless you use 'sh -c'")
         }
@@ -180,6 +180,7 @@ mod tests {
         for (program, start) in [
             ("redis-server --requirepass hunter2", r#"exec: "redis-server …": executable file not found in $PATH"#),
             ("/bin/app postgres://app:hunter2@db", r#"exec: "/bin/app …": stat /bin/app …: no such file"#),
+            ("postgres://app:hunter2@db", r#"exec: "postgres:…""#),
             ("PASSWORD=hunter2", r#"exec: "PASSWORD=…""#),
         ] {
             let reason = validate(program, OsStr::new("/bin")).unwrap_err().reason;

@@ -53,6 +53,11 @@ pub(super) fn is_transfer_awaited(tables: &Tables, volume: &ManagedVolume) -> bo
             || unfinished(tables).any(|operation| operation.request == request))
 }
 
+/// Returns whether a standby copy with the data of `time` has got the last writes before a shutdown.
+pub(super) fn has_all_writes(tables: &Tables, volume: &ManagedVolume, time: Timestamp) -> bool {
+    end_of_writes(tables, volume).is_some_and(|end| end <= time)
+}
+
 /// Returns why the failover of a volume waits for its `node`, which is down. `standby_time` is the time of the standby's data.
 pub(super) fn reason_to_wait(
     tables: &Tables,
@@ -61,7 +66,7 @@ pub(super) fn reason_to_wait(
     standby_time: Timestamp,
     now: Timestamp,
 ) -> Option<String> {
-    let loses_nothing = end_of_writes(tables, volume).is_some_and(|end| end <= standby_time);
+    let loses_nothing = has_all_writes(tables, volume, standby_time);
     let has_broken_disk = node.description.conditions.keys().any(|kind| kind.is_disk_fault());
     if loses_nothing || has_broken_disk || now.end_of_wait(node.status.since, RETURN_TIMEOUT).is_none() {
         return None;

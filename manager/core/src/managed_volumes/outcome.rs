@@ -12,8 +12,8 @@ use skep_model::{BackupTarget, NodeState, VolumeOperation};
 
 use super::catalog::{history, stored, target};
 use super::choice::is_replica;
-use super::failed_restore;
 use super::group::Group;
+use super::{failed_restore, last_writes};
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
 
@@ -115,6 +115,10 @@ pub(super) fn switch(draft: &mut Draft<'_>, operation: &VolumeOperation) -> Resu
             }
             _ => operation.parts.iter().find_map(|part| part.old),
         };
+        let loses_nothing = stored(&tables, volume).is_some_and(|volume| {
+            let standby = new.and_then(|id| volume.copy(id)).filter(|new| new.state == CopyState::Standby);
+            standby.is_some_and(|standby| last_writes::has_all_writes(&tables, volume, standby.data_time))
+        });
         let restore = old.and_then(|id| failed_restore::of_copy(&tables, id));
         let restored_time = restore.map(|restore| failed_restore::backup_time(&tables, restore));
         edit(draft, volume, |volume| {
@@ -129,7 +133,7 @@ pub(super) fn switch(draft: &mut Draft<'_>, operation: &VolumeOperation) -> Resu
                 users = old.users.iter().filter(|user| is_replica(&user.slot)).cloned().collect();
                 let down = tables.nodes.get(old.node).filter(|node| node.status.state == NodeState::Down);
                 match reason {
-                    Some(reason) if down.is_none() => old.put_in_trash(trash_id, reason, now),
+                    Some(reason) if down.is_none() || loses_nothing => old.put_in_trash(trash_id, reason, now),
                     // Nobody has seen the last writes on a node that is down, so that copy does not expire.
                     Some(_) | None => {
                         old.set_state(CopyState::Outdated);

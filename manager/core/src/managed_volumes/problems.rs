@@ -260,7 +260,7 @@ fn standby_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> O
     }
     standby_owner(tables, name).filter(|owner| owner.name == *name)?;
     if let Err(reason) = failover(tables, volume, now) {
-        return Some(problem("does not fail over", &reason).with_remedy("See 'skep restore {name}'."));
+        return Some(problem("does not fail over", &reason).with_remedy(format!("See 'skep restore {name}'.")));
     }
     only_copy(volume).filter(|copy| reverted::is_up(tables, copy))?;
     let age = volume.copies_in(CopyState::Standby).next().map(|copy| now.since(copy.data_time));
@@ -298,6 +298,9 @@ fn failovers(tables: &Tables, volume: &ManagedVolume) -> impl Iterator<Item = Pr
         let cause = format!("the standby copy lacks the {writes}");
         let mut problem = of_volume(volume, ProblemKind::Copy(old.id), title, &cause);
         problem.evidence.extend(super::directories::left_directories(tables, operation));
-        Some(problem.with_remedy(format!("The old copy is kept until 'skep volume rm --outdated {name}'.")))
+        Some(problem.with_remedy(format!(
+            "'skep restore {name} --from outdated --as NAME' makes the old copy readable. It is kept until \
+             'skep volume rm --outdated {name}'."
+        )))
     })
 }

@@ -27,7 +27,7 @@ use super::group::{is_lost, tasks_of};
 use super::holds::{is_in_the_way, old_node};
 use super::outcome::{self, edit, end};
 use super::start::{self, Start};
-use super::{findings, joint_pause, migrations, relay, reverted, trash};
+use super::{findings, joint_pause, joint_switch, migrations, relay, reverted, trash};
 use crate::operations::{self, Admission};
 use crate::outcome::{ControlError, ControlErrorKind};
 use crate::plan::draft::Draft;
@@ -107,6 +107,12 @@ pub fn needed_nodes(tables: &Tables, operation: &VolumeOperation) -> BTreeSet<No
     }
     nodes.extend(operation.relay.filter(|_| operation.phase == Phase::Copying));
     nodes
+}
+
+/// Returns whether an operation has made its new copies current.
+fn has_switched(tables: &Tables, operation: &VolumeOperation) -> bool {
+    let mut copies = operation.parts.iter().filter_map(|part| stored(tables, &part.volume)?.copy(part.new?));
+    copies.any(|copy| copy.state == CopyState::Current)
 }
 
 /// The planning of one step. An error of its methods ends the operation.
@@ -333,6 +339,9 @@ impl Step<'_, '_> {
     /// Waits for the node's result. The services still run, so waiting and retrying cost no downtime.
     fn copy(&mut self) -> Result<(), ControlError> {
         match self.operation.result.clone().map(|result| result.outcome) {
+            Some(Ok(_)) if let Some(other) = self.unfilled_partner()? => {
+                return self.wait(format!("waiting for the data of {other}"));
+            }
             Some(Ok(output)) => {
                 return match self.migration_to_await() {
                     Some(job) => {
@@ -373,6 +382,21 @@ impl Step<'_, '_> {
             true => Err(ControlError::invalid(format!("node {name} is down"))),
             false => self.wait(format!("node {name} is down")),
         }
+    }
+
+    /// Returns a volume that switches together with this operation, and has no new data yet. Fails if it will get none.
+    fn unfilled_partner(&self) -> Result<Option<String>, ControlError> {
+        let mut unfilled = joint_switch::partners(self.tables, &self.operation);
+        // An operation that has failed after its switch has replaced its data.
+        unfilled.retain(|other| !joint_switch::is_filled(other) && !has_switched(self.tables, other));
+        let name = |other: &VolumeOperation| other.volumes().into_iter().next().unwrap_or_default().to_owned();
+        if let Some(failed) = unfilled.iter().find(|other| other.phase == Phase::Failed) {
+            return Err(ControlError::invalid(format!(
+                "nothing was replaced, because the restore of {} has failed: name a volume to restore it without the others",
+                name(failed)
+            )));
+        }
+        Ok(unfilled.first().map(|other| name(other)))
     }
 
     /// Returns the name of the operation's node if only a manager gets its order, and the node is a worker by now.
@@ -477,8 +501,17 @@ impl Step<'_, '_> {
         let tables = self.tables;
         let now = self.now;
         let migrations = if self.is_move() { Vec::new() } else { migrations::stop(&mut self.draft, &self.operation)? };
-        let mut may_run =
-            tables.tasks.iter().filter(|task| is_in_the_way(tables, &self.operation, task)).chain(migrations);
+        let partners = joint_switch::partners(tables, &self.operation);
+        if let Some(other) = self.unfilled_partner()? {
+            // A promotion has no earlier phase, and its partners only wait for a short time.
+            let is_promotion = matches!(self.operation.request, Request::Promote { .. });
+            let message = format!("waiting for the data of {other}");
+            return if is_promotion { Ok(()) } else { self.retry(WorkError { message, is_temporary: true }) };
+        }
+        let stopping = partners.into_iter().filter(|other| other.phase <= Phase::Stopping);
+        let stopping = Vec::from_iter(stopping.chain([&self.operation]));
+        let is_stopping = |task: &Task| stopping.iter().any(|operation| is_in_the_way(tables, operation, task));
+        let mut may_run = tables.tasks.iter().filter(|task| is_stopping(task)).chain(migrations);
         // Nobody can stop a task on a lost node. Only an exclusive one is known to end by itself.
         let is_given_up = |task: &Task| {
             !task.is_runnable() && !task.spec.exclusive && task.node_id.is_none_or(|node| is_lost(tables, node, now))

@@ -81,7 +81,8 @@ fn remedy(kind: ConditionKind, node: &str) -> String {
             "See what uses the space with 'skep --node {node} system df'. Then delete data, move a volume with 'skep volume move', or enlarge the disk."
         ),
         ConditionKind::Eviction => format!(
-            "Free some space on {node}. Then let the program log to its standard output, and keep its data in a volume."
+            "Free some space on {node}, and rescue the files that you need. Then let the program log to its standard output, \
+             and keep its data in a volume."
         ),
         ConditionKind::Memory => "Set deploy.resources.limits.memory for the largest user, or add memory.".to_owned(),
         ConditionKind::Dns => format!("Check /etc/resolv.conf on {node}, and the servers that it names."),

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use skep_model::condition::ConditionKind;
 use skep_model::constraint::Constraint;
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
 use skep_model::service::UpdateState;
@@ -127,6 +128,8 @@ pub(super) fn find(tables: &Tables, service: &Service, refusals: &Refusals, now:
         add(ProblemKind::Tasks, format!("service {name} runs {running} of {desired} tasks"), reason);
     } else if let Some(reason) = failures::crash_loop(tables, service, &tasks, now) {
         add(ProblemKind::Tasks, format!("service {name} keeps restarting"), reason);
+    } else if let Some(reason) = paused_task(tables, &tasks) {
+        add(ProblemKind::Tasks, format!("service {name} has a paused task"), reason);
     } else if let Some(reason) = without_ready_task(tables, service, &tasks) {
         add(ProblemKind::Tasks, format!("service {name} has no task that is ready"), reason);
     } else if update.is_some_and(|update| update.state.is_in_progress()) {
@@ -169,6 +172,18 @@ fn without_ready_task(tables: &Tables, service: &Service, tasks: &[&Task]) -> Op
     let remedy = format!("Read the log with 'skep logs {}', and check its x-ready.", service.spec.name);
     Some(Problem { remedy, ..Problem::new(reasons.next()?) })
         .map(|problem| Problem { evidence: reasons.collect(), ..problem })
+}
+
+fn paused_task(tables: &Tables, tasks: &[&Task]) -> Option<Problem> {
+    tasks.iter().filter(|task| task.is_runnable()).find_map(|task| {
+        let node = node_of(tables, task).filter(|node| node.description.paused_tasks.contains(&task.id))?;
+        let (name, host) = (task.name(), node.display_name());
+        let (cause, remedy) = match node.description.conditions.contains_key(&ConditionKind::Eviction) {
+            true => (format!("it has filled the disk of node {host}"), format!("See 'skep why {host}'.")),
+            false => ("a user has paused it".to_owned(), format!("Run 'skep --node {host} unpause {name}'.")),
+        };
+        Some(Problem { remedy, ..Problem::new(cause) })
+    })
 }
 
 /// Returns the reason if a task only stays on its node because its data is there.

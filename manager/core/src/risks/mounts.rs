@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use skep_model::condition::ConditionKind;
 use skep_model::container::{Mount, MountKind};
 use skep_model::managed_volume::VolumeSharing;
 use skep_model::project::directory_volume;
@@ -14,6 +15,29 @@ use super::{Change, Source};
 use crate::managed_volumes::{edit, rename, stored};
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
+
+/// Returns a risk for each service whose task would be replaced while its node has paused it to protect its files.
+pub(super) fn paused_files(change: &Change<'_>) -> Vec<Risk> {
+    let tables = change.before;
+    let nodes = tables.nodes.iter().filter(|node| node.description.conditions.contains_key(&ConditionKind::Eviction));
+    let mut risks = Vec::new();
+    for node in nodes {
+        let tasks = node.description.paused_tasks.iter().filter_map(|&id| tables.tasks.get(id));
+        for task in tasks.filter(|task| task.is_runnable() && task.node_id == Some(node.id)) {
+            let name = &task.service_name;
+            let Some(old) = change.running.service(name) else { continue };
+            if change.next.service(name).is_none_or(|new| new.spec.task_template != old.spec.task_template) {
+                let host = node.display_name();
+                let sentence = format!(
+                    "Service {name} loses the files that have filled the disk of node {host}, because they are in no volume. \
+                     'skep why {host}' shows how to rescue them."
+                );
+                risks.push(Risk::new(RiskKind::LostMount, name, sentence));
+            }
+        }
+    }
+    risks
+}
 
 /// Returns a risk for each mount with data that its service, or the one that replaces it, would no longer have.
 ///

@@ -137,3 +137,27 @@ fn first_backup_includes_the_volumes_that_were_created_later() {
     assert_eq!(["db", "files"].map(|name| lab.volume(name).backups.len()), [1, 1]);
     assert_eq!(lab.warnings_of_restore(), "");
 }
+
+#[test]
+fn restores_of_an_application_switch_together_or_not_at_all() {
+    for fails in [false, true] {
+        let mut lab = shop();
+        lab.is_slow = false;
+        lab.settle();
+        lab.is_slow = true;
+        lab.run(VolumeCommand::Restore { scope: RestoreScope::Application("shop".into()), node: None }).unwrap();
+        lab.follow_orders(node(1));
+        let mut work = orders::of_node(&lab.world.tables, node(1)).work;
+        let result = WorkResult { id: work.remove(0).id, outcome: Ok(WorkOutput::default()) };
+        lab.world.write(orders::record_result(&lab.world.tables, node(1), result, lab.world.now).actions);
+        lab.pass(30);
+        assert_eq!(lab.copies("files"), "n1:Current n1:Incomplete", "the database is still being copied");
+
+        lab.is_slow = false;
+        if fails {
+            lab.error = |_, _| Some(WorkError { message: "the backup is damaged".into(), is_temporary: false });
+        }
+        lab.pass(30);
+        assert_eq!(["db", "files"].map(|name| lab.copies(name).contains("Trashed")), [!fails; 2], "{}", lab.messages());
+    }
+}

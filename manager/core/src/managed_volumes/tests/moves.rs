@@ -320,6 +320,7 @@ fn node_that_shuts_down_sends_its_last_writes_and_is_not_awaited_then() {
     lab.set_state(2, NodeState::Down);
     lab.pass(20);
     assert_eq!(lab.slots(), [1], "{}", lab.messages());
+    assert!(lab.copies("data").contains("n2:Trashed") && !lab.messages().contains("lacks"), "{}", lab.messages());
 }
 
 #[test]
