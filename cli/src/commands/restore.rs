@@ -203,11 +203,11 @@ async fn restore(
     }
     match first.kind {
         // For an application, the ID stands for all backups of the same moment.
-        SourceKind::Backup if matches!(scope, Scope::Application(_)) && !first.joint_pause.is_empty() => {
-            let together = Vec::from_iter(sources.iter().filter(|source| source.joint_pause == first.joint_pause));
-            let restored = Vec::from_iter(together.iter().map(|source| source.volume.clone()));
+        SourceKind::Backup if matches!(scope, Scope::Application(_)) => {
+            let together = backups::of_same_moment(client, first).await?;
+            let restored = Vec::from_iter(together.iter().map(|backup| backup.volume.clone()));
             warn_about_skipped_volumes(client, &scope, &restored, "backup of that moment").await?;
-            let backups = together.iter().map(|source| source.id.clone()).collect();
+            let backups = together.into_iter().map(|backup| backup.id).collect();
             backups::restore(client, RestoreRequest { backups, ..request }, args).await
         }
         SourceKind::Backup => {

@@ -146,7 +146,12 @@ impl<W: Write> Packer<W> {
         self.extensions(path, name, kind.is_dir(), linked.as_deref())?;
         if kind.is_symlink() {
             header.set_entry_type(tar::EntryType::Symlink);
-            return self.tar.append_link(&mut header, name, fs::read_link(path)?);
+            // `append_link` would normalize a short target, such as `a//b`. It keeps one that does not fit into the header.
+            let target = fs::read_link(path)?;
+            return match header.set_link_name_literal(target.as_os_str().as_encoded_bytes()) {
+                Ok(()) => self.tar.append_data(&mut header, name, io::empty()),
+                Err(_) => self.tar.append_link(&mut header, name, target),
+            };
         }
         if kind.is_dir() {
             header.set_entry_type(tar::EntryType::Directory);
@@ -244,7 +249,7 @@ mod tests {
         fs::create_dir(dir.join("sub")).unwrap();
         fs::write(dir.join("sub/file"), "text").unwrap();
         fs::hard_link(dir.join("sub/file"), dir.join("sub/same")).unwrap();
-        std::os::unix::fs::symlink("sub/file", dir.join("link")).unwrap();
+        std::os::unix::fs::symlink("sub//file", dir.join("link")).unwrap();
         // This file sorts first and gets an extended attribute, so the archive begins with a PAX
         // header.
         fs::write(dir.join("capable"), "").unwrap();
@@ -258,6 +263,7 @@ mod tests {
         fs::create_dir(&again).unwrap();
         unpack::unpack(File::open(path).unwrap(), &again, &diff_id).unwrap();
         assert_eq!(fs::read_to_string(again.join("link")).unwrap(), "text");
+        assert_eq!(fs::read_link(again.join("link")).unwrap().as_os_str(), "sub//file");
         let same = fs::metadata(again.join("sub/same")).unwrap();
         assert_eq!((same.nlink(), same.uid(), same.gid()), (2, 7, 8));
         assert_eq!(xattr::get(again.join("capable"), "security.capability").unwrap().unwrap(), CAPABILITY);

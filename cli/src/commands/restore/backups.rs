@@ -1,11 +1,12 @@
 //! Restores volumes from backups.
 
-use skep_api_types::backup::{Backup, RestoreRequest};
+use skep_api_types::backup::{Backup, BackupList, RestoreRequest};
 use skep_api_types::managed_volume::{ManagedVolume, VolumeCopy};
 use skep_api_types::volume_operation::Started;
 use skep_model::managed_volume::CopyState;
 
 use super::RestoreArgs;
+use super::sources::Source;
 use crate::client::Client;
 use crate::commands::backup::BACKUPS_PATH;
 use crate::commands::volume::copies::managed_volumes;
@@ -41,6 +42,18 @@ pub(super) async fn restore(client: &Client, mut request: RestoreRequest, args: 
     watch(client, args.wait, &started).await?;
     TrashWatch::of(&volumes).report(client, &names).await;
     Ok(())
+}
+
+/// Returns a backup, and the others that were made in its pause.
+pub(super) async fn of_same_moment(client: &Client, source: &Source) -> anyhow::Result<Vec<Backup>> {
+    if source.joint_pause.is_empty() {
+        let request =
+            RestoreRequest { volume: Some(source.volume.clone()), backup: source.id.clone(), ..Default::default() };
+        return client.post_json(&format!("{BACKUPS_PATH}/restore-plan"), &request).await;
+    }
+    let mut list: BackupList = client.get(BACKUPS_PATH).await?;
+    list.backups.retain(|backup| backup.joint_pause == source.joint_pause);
+    Ok(list.backups)
 }
 
 /// Names each backup, its age and the data that it replaces. Returns the consequence if there is such data.

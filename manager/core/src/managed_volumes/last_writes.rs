@@ -11,7 +11,6 @@ use skep_model::{ManagedVolume, Node, NodeState, TaskState, Timestamp};
 use skep_tables::Tables;
 
 use super::group::{Group, only_copy, standby_policy, tasks_of};
-use super::steps::unfinished;
 
 /// The longest time for which a failover waits for a node that is likely to return.
 pub(super) const RETURN_TIMEOUT: Duration = Duration::from_secs(180);
@@ -50,7 +49,10 @@ pub(super) fn is_transfer_awaited(tables: &Tables, volume: &ManagedVolume) -> bo
         && standby_policy(tables, volume).is_some()
         && (end_of_writes(tables, volume).is_none()
             || is_transfer_due(tables, volume)
-            || unfinished(tables).any(|operation| operation.request == request))
+            || tables
+                .volume_operations
+                .iter()
+                .any(|operation| operation.request == request && !operation.phase.has_ended()))
 }
 
 /// Returns whether a standby copy with the data of `time` has got the last writes before a shutdown.

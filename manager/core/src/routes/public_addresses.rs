@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use skep_model::condition::ConditionKind;
@@ -47,6 +48,13 @@ pub(crate) fn can_serve(node: &Node) -> bool {
 #[must_use]
 pub fn of_proxies(tables: &Tables) -> BTreeMap<NodeId, BTreeSet<IpAddr>> {
     let nodes: Vec<_> = routes::proxies(tables).filter_map(|proxy| tables.nodes.get(proxy.node)).collect();
+
+    // A site that is on the internet stays there, even if the nodes with public addresses become a minority.
+    let is_published =
+        |node: &&Arc<Node>| tables.dns_names.iter().any(|name| !name.addresses.is_disjoint(&public_of(node)));
+    if nodes.iter().any(is_published) {
+        return nodes.iter().map(|node| (node.id, public_of(node))).collect();
+    }
     of_nodes(nodes.into_iter().map(AsRef::as_ref))
 }
 

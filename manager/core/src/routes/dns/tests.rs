@@ -59,6 +59,20 @@ fn one_worker_with_a_public_address_does_not_get_all_visitors_of_a_private_clust
 }
 
 #[test]
+fn public_site_stays_public_when_one_of_its_two_public_workers_leaves() {
+    let mut site = Site::new(1);
+    site.connect_dns();
+    for number in [2_u8, 3] {
+        site.world.node(number.into(), |node| node.description.addresses = [[203, 0, 113, 10 + number].into()].into());
+    }
+    site.pass(1);
+    assert_eq!(site.in_dns(), [12, 13]);
+    site.world.node(3, |node| node.description.addresses.clear());
+    site.pass(1);
+    assert_eq!(site.in_dns(), [12]);
+}
+
+#[test]
 fn foreign_records_are_only_replaced_after_they_were_adopted() {
     let mut site = Site::new(3);
     site.point_by_hand(&[2]);
