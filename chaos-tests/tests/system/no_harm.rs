@@ -172,4 +172,10 @@ fn deployment_asks_before_it_discards_the_files_of_a_paused_task() {
         &format!("services: {{web: {{{web}, volumes: ['up:/uploads']}}}}\nvolumes: {{up: {{}}}}"),
     );
     shell.fails("skep up --yes", "--accept lost-mount:shop_web");
+
+    // The node measures a full disk every two seconds.
+    let container = shell.ok("skep ps -qf name=shop_web");
+    shell.ok("skep stop web");
+    shell.awaits("skep why | grep -c 'has paused' || true", "0");
+    assert_eq!(shell.ok("sleep 4; skep ps -aqf name=shop_web"), container);
 }

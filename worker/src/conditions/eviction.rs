@@ -176,7 +176,7 @@ impl PausedTasks {
     }
 }
 
-/// Returns the supply after the measurement, and the layers of all tasks. Blocks.
+/// Returns the supply after the measurement, and the layers that may be paused or removed. Blocks.
 fn measure(engine: &Engine, overlay: &Overlay, unit: Unit) -> Option<(Supply, Vec<Layer>)> {
     let deleted = deleted_files::measure(engine);
     let tasks = layers::of_tasks(engine);
@@ -198,6 +198,17 @@ fn measure(engine: &Engine, overlay: &Overlay, unit: Unit) -> Option<(Supply, Ve
             is_only_task: !has_ended && !has_other_task,
         });
     }
+
+    // The files of a service's only task also outlast a stop, a deployment and a reboot. Its other containers can go.
+    let mut largest: BTreeMap<String, (u64, String)> = BTreeMap::new();
+    for layer in layers.iter().filter(|layer| layer.has_ended) {
+        if working.values().filter(|service| **service == layer.service_id).count() <= 1 {
+            let known = largest.entry(layer.service_id.clone()).or_default();
+            *known = known.clone().max((layer.size, layer.container.clone()));
+        }
+    }
+    layers.retain(|layer| largest.get(&layer.service_id).is_none_or(|(_, kept)| *kept != layer.container));
+
     let supply = Supply::of(engine.data_dir()).into_iter().find(|supply| supply.unit == unit)?;
     Some((supply, layers))
 }

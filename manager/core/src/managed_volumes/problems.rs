@@ -290,7 +290,7 @@ fn failovers(tables: &Tables, volume: &ManagedVolume) -> impl Iterator<Item = Pr
         let part = operation.parts.first().filter(|part| part.volume == volume.name)?;
         let old = volume.copy(part.old?).filter(|old| old.state == CopyState::Outdated)?;
         // The new copy is gone if the volume has moved since.
-        let new = part.new.and_then(|id| volume.copy(id));
+        let new = part.new.and_then(|id| volume.copy(id)).filter(|new| new.state == CopyState::Current);
         let target = new.map(|new| format!(" to {}", new.node_name)).unwrap_or_default();
         let title = format!("volume {name:?} has failed over from node {}{target}", old.node_name);
         let writes =

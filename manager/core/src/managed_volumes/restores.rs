@@ -10,13 +10,13 @@ use skep_tables::Tables;
 use super::catalog::stored;
 use super::commands::{RestoreScope, restored_backups, restores};
 use super::joint_pause::skew_warnings;
-use super::start::{duplicated_copy, prepare};
+use super::start::{duplicated_copy, prepare, silent_home};
 use crate::outcome::ControlError;
 
 /// A disk is nearly full if less than a tenth of it is free, and less than this.
 const FREE_BYTES_MIN: i64 = 5 << 30;
 
-/// Returns the warnings about backups that show different moments, and about disks that the restore nearly fills.
+/// Returns the warnings about backups that show different moments, data that changes its node, and disks that get full.
 pub fn restore_warnings(
     tables: &Tables,
     scope: &RestoreScope,
@@ -38,6 +38,10 @@ pub fn restore_warnings(
         };
         // The command itself explains why it cannot start.
         let Ok(start) = prepare(tables, &request) else { continue };
+        if let Some((home, new)) = silent_home(tables, &start.parts).zip(tables.nodes.get(start.node)) {
+            let [home, new] = [home, new].map(|node| node.display_name());
+            warnings.push(format!("node {home} is down, so the data and its services go to node {new}"));
+        }
         let total = sizes.entry(start.node).or_default();
         *total = total.saturating_add(size);
     }

@@ -11,6 +11,7 @@ use skep_tables::Tables;
 
 use super::catalog::{older_copies, stored, target};
 use super::group::{Group, check_available, only_copy, policies, tasks_of};
+use super::holds::old_node;
 use super::outcome::is_volume_name;
 use super::{failed_restore, reverted, trash};
 use crate::outcome::{ControlError, ControlErrorKind};
@@ -325,17 +326,34 @@ fn prepare_restore(tables: &Tables, volumes: &[RestoredVolume], wanted: Option<N
         }
         group.check_names(tables, volumes.iter().map(|restored| restored.volume.as_str()), node)
     };
-    let node = match wanted.or_else(|| homes.into_iter().find(|&id| ready_node(tables, id).is_ok())) {
+    let node = match wanted.or_else(|| homes.iter().copied().find(|&id| ready_node(tables, id).is_ok())) {
         Some(id) => ready_node(tables, id)?,
-        // If no node suits the services, the data still comes back. The user can move it later.
-        None => (group.best_node(tables, None).ok().filter(|node| check(node).is_ok()))
-            .or_else(|| tables.nodes.iter().find(|node| check_available(node).is_ok() && check(node).is_ok()))
-            .ok_or_else(|| unavailable("no node is available that does not have another copy of the volume"))?,
+        None => {
+            match (group.best_node(tables, None).ok().filter(|node| check(node).is_ok()), silent_home(tables, &parts)) {
+                (Some(node), _) => node,
+                // The services may still run there, and could not start anywhere else.
+                (None, Some(home)) if !group.users.is_empty() => {
+                    return Err(unavailable(format!(
+                        "node {} is down, and no other node suits the services: wait for it, or choose a node with --on",
+                        home.display_name()
+                    )));
+                }
+                // If no node suits the services, the data still comes back. The user can move it later.
+                (None, _) => (tables.nodes.iter().find(|node| check_available(node).is_ok() && check(node).is_ok()))
+                    .ok_or_else(|| unavailable("no node is available that does not have another copy of the volume"))?,
+            }
+        }
     };
     check(node)
         .map_err(|reason| ControlError::invalid(format!("cannot restore on {}: {reason}", node.display_name())))?;
     check_standalone_users(node, &parts)?;
     Ok(Start { node: node.id, parts, users: group.users })
+}
+
+/// Returns a node that has one of the old copies, and is down.
+pub(super) fn silent_home<'a>(tables: &'a Tables, parts: &[Part]) -> Option<&'a Arc<Node>> {
+    let mut homes = parts.iter().filter_map(|part| tables.nodes.get(old_node(tables, part)?));
+    homes.find(|node| node.status.state != NodeState::Ready)
 }
 
 /// Returns the copy that a [`Request::Duplicate`] reads. Fails if tasks may write to it.

@@ -234,3 +234,13 @@ fn volume_that_a_service_no_longer_mounts_is_restored_alone() {
     lab.move_to(3).unwrap();
     assert_eq!((lab.slots(), next(&lab)), (vec![2], next_before));
 }
+
+#[test]
+fn restore_does_not_take_the_data_of_a_silent_node_to_where_its_service_cannot_run() {
+    let mut lab = Lab::with(spec("db", 1, Some(2)));
+    lab.set_target();
+    lab.run(VolumeCommand::BackUp { volumes: Vec::new() }).unwrap();
+    lab.set_state(2, NodeState::Down);
+    assert!(lab.restore("").unwrap_err().contains("no other node suits the services"));
+    lab.run(VolumeCommand::Restore { scope: RestoreScope::All, node: Some(node(1)) }).unwrap();
+}
