@@ -218,7 +218,10 @@ fn monorepo_deploys_with_a_submodule_and_a_sealed_build_secret() {
         &format!("cp deploy/token deploy/token.preview; {deploy} --branch next"),
         "not for the previews of shop",
     );
-    shop.fails(&format!("{git} submodule -q add ../private private; {deploy} --branch next"), "only get the token if");
+    shop.fails(
+        &format!("{git} submodule -q add ../private private; {deploy} --branch next"),
+        "a preview only gets them if",
+    );
 }
 
 fn good_and_bad_pushes(shop: &Shop<'_>, secret: &str) {

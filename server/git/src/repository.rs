@@ -109,41 +109,36 @@ impl<'a> Repository<'a> {
         fs::read_to_string(path).ok().filter(|text| is_new && !text.is_empty())
     }
 
+    /// Fetches the submodules. Only the main branch may choose their addresses: a preview's branch could otherwise make
+    /// this manager connect to a private address, or read another repository with the token.
     async fn check_out_submodules(&self, branch: &str) -> Result<(), CheckoutError> {
-        let GitSource { spec, credentials, .. } = self.source;
-        // A token can often read all repositories of its owner. A branch must not add one of them as a submodule.
-        let mut is_reviewed = true;
-        if branch != spec.branch && !credentials.login.is_empty() {
+        let spec = &self.source.spec;
+        let mut update = vec!["submodule", "--quiet", "update", "--init", "--depth=1", "--recursive"];
+        if branch != spec.branch {
             let main = format!("refs/heads/{}", spec.branch);
             self.git(&["fetch", "--quiet", "--no-tags", "--no-recurse-submodules", "--depth=1", "origin", &main])
                 .await
                 .map_err(CheckoutError::Server)?;
-            is_reviewed = self.git(&["diff-tree", "--quiet", "FETCH_HEAD", "HEAD", "--", ".gitmodules"]).await.is_ok();
+            if self.git(&["diff-tree", "--quiet", "FETCH_HEAD", "HEAD", "--", ".gitmodules"]).await.is_err() {
+                return Err(CheckoutError::Commit(format!(
+                    "cannot get its submodules: a preview only gets them if .gitmodules is the same as in {}",
+                    spec.branch
+                )));
+            }
+
+            // Another commit of a submodule can have another `.gitmodules`.
+            let diff = ["diff-tree", "-r", "--quiet", "FETCH_HEAD", "HEAD"];
+            let paths = self.git(&["config", "--file", ".gitmodules", "--get-regexp", r"^submodule\..*\.path$"]).await;
+            let paths = paths.unwrap_or_default();
+            let paths = Vec::from_iter(paths.lines().filter_map(|line| Some(line.split_once(".path ")?.1)));
+            if self.git(&[&diff[..], &["--ignore-submodules=none", "--"], &paths].concat()).await.is_err() {
+                update.pop();
+            }
         }
 
-        let url = if is_reviewed { self.server() } else { spec.url.clone() };
-        let update = ["submodule", "--quiet", "update", "--init", "--depth=1", "--recursive"];
-        let updating = async {
-            if branch == spec.branch {
-                return self.git_with_login(&url, &update).await;
-            }
-            // A branch also chooses the commits of its submodules, and so their own `.gitmodules`.
-            self.git_with_login(&url, &update[..update.len() - 1]).await?;
-            self.git(&update).await
-        };
-        updating.await.map(drop).map_err(|error| {
-            if is_outage(&error) {
-                return CheckoutError::Server(format!("cannot get its submodules: {error}"));
-            }
-            let condition = if branch == spec.branch || credentials.login.is_empty() {
-                String::new()
-            } else {
-                format!(
-                    ", which only get the token if they are not nested, and .gitmodules is the same as in {}",
-                    spec.branch
-                )
-            };
-            CheckoutError::Commit(format!("cannot get its submodules{condition}: {error}"))
+        self.git_with_login(&self.server(), &update).await.map(drop).map_err(|error| {
+            let message = format!("cannot get its submodules: {error}");
+            if is_outage(&error) { CheckoutError::Server(message) } else { CheckoutError::Commit(message) }
         })
     }
 
