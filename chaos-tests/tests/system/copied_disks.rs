@@ -166,6 +166,8 @@ fn connected_worker_does_not_follow_a_copy_of_the_only_manager() {
     cluster.form_swarm_of(2, 1);
     let [original, worker, copy] = [1, 2, 3].map(|number| cluster.host(number));
     copy.stop_daemon();
+    // If the original noticed the copy, it would replace its key, and the worker would refuse the copy for that reason alone.
+    assert!(copy.exec("ip", &["route", "add", "unreachable", original.addr()]).success);
     start_from(copy, &take_snapshot(original));
     await_output(copy, &["node", "ls"], "Down");
     assert!(copy.fails(&["swarm", "reconnect", worker.addr()]).contains("not back"));
