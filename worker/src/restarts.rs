@@ -9,7 +9,7 @@ use skep_model::task::RestartCondition;
 use skep_model::units::Nanos;
 use tokio::sync::{Notify, watch};
 
-/// The delays are those that the leader uses.
+/// The leader uses the same restart delays.
 const DELAY: Duration = Duration::from_secs(5);
 const DELAY_MAX: Duration = Duration::from_secs(120);
 /// A run of this length resets the delay.
@@ -29,7 +29,7 @@ impl LeaderContact {
         self.has_session.send_replace(has_session);
     }
 
-    /// Waits until somebody wants the agent to ping the leader.
+    /// Waits until a task's runner asks the agent to ping the leader.
     pub(crate) async fn ping_requested(&self) {
         self.ping_request.notified().await;
     }

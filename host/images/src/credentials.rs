@@ -14,7 +14,7 @@ const ANY_PADDING: GeneralPurpose = GeneralPurpose::new(
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 
-/// The rights with which this host asks a registry for somebody.
+/// The credentials and the address rules for requests to a registry.
 #[derive(Clone, Debug)]
 pub struct RegistryAccess {
     pub credentials: Credentials,

@@ -1,4 +1,4 @@
-//! The addresses to which a connection for somebody else may lead.
+//! Limits the addresses that a node connects to on behalf of an application.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -43,7 +43,7 @@ const fn v6(first_segment: u16, prefix_len: u8) -> (IpAddr, u8) {
     (IpAddr::V6(Ipv6Addr::new(first_segment, 0, 0, 0, 0, 0, 0, 0)), prefix_len)
 }
 
-/// The addresses that somebody may connect to.
+/// The destinations that are allowed for an application.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AddressRules {
     Any,

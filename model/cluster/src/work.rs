@@ -135,13 +135,13 @@ pub enum Action {
     Duplicate { from: CopyId, to: CopyId },
 }
 
-/// What a backup may do with the writers of its volumes. See [`crate::volume_operation::JointPause`].
+/// The leader's order to a backup about freezing its containers. See [`crate::volume_operation::JointPause`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible)]
 pub enum PauseOrder {
     /// Freeze and thaw them without regard to other backups.
     #[default]
     Alone,
-    /// Report [`PauseReport::Ready`], and let them run.
+    /// Report [`PauseReport::Ready`], and keep the containers running.
     Wait,
     /// Freeze them, report [`PauseReport::Frozen`], and wait for the other backups.
     Freeze,

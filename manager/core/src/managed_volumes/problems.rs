@@ -289,7 +289,7 @@ fn failovers(tables: &Tables, volume: &ManagedVolume) -> impl Iterator<Item = Pr
         let name = &volume.name;
         let part = operation.parts.first().filter(|part| part.volume == volume.name)?;
         let old = volume.copy(part.old?).filter(|old| old.state == CopyState::Outdated)?;
-        // The new copy is gone if the volume has moved since.
+        // After a later move or failover, the promoted copy is no longer current.
         let new = part.new.and_then(|id| volume.copy(id)).filter(|new| new.state == CopyState::Current);
         let target = new.map(|new| format!(" to {}", new.node_name)).unwrap_or_default();
         let title = format!("volume {name:?} has failed over from node {}{target}", old.node_name);

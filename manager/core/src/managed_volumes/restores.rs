@@ -1,4 +1,4 @@
-//! Says beforehand what is risky about a restore.
+//! Builds the warnings that a user sees before a restore.
 
 use std::collections::BTreeMap;
 
