@@ -51,6 +51,11 @@ impl LeaderContact {
     }
 }
 
+/// Returns whether only a leader may start a task again, because it may have started a replacement on another node.
+pub(crate) fn must_not_run_twice(task: &Task) -> bool {
+    task.job_iteration.is_some() || task.is_one_off || task.spec.exclusive || !task.volumes.is_empty()
+}
+
 /// The restarts of one task by its node. This type performs no I/O.
 #[derive(Debug, Default)]
 pub(crate) struct Restarts {
@@ -70,9 +75,7 @@ impl Restarts {
             RestartCondition::Any => true,
         };
         let has_attempts = policy.max_attempts.is_none_or(|limit| limit == 0 || self.count < limit);
-        let must_not_run_twice =
-            task.job_iteration.is_some() || task.is_one_off || task.spec.exclusive || !task.volumes.is_empty();
-        if !is_wanted || !has_attempts || must_not_run_twice || exit.cause != ExitCause::Process {
+        if !is_wanted || !has_attempts || must_not_run_twice(task) || exit.cause != ExitCause::Process {
             return None;
         }
 

@@ -24,7 +24,7 @@ use crate::exits::TaskExits;
 use crate::images::{ImageAccess, ImagePuller};
 use crate::leases::Leases;
 use crate::reporter::TaskStatusReporter;
-use crate::restarts::{LeaderContact, Restarts};
+use crate::restarts::{LeaderContact, Restarts, must_not_run_twice};
 use crate::shutdown::{self, ShutdownNotice};
 use crate::step::{TaskStep, next_step};
 use crate::stopping::StoppingContainers;
@@ -427,7 +427,7 @@ impl TaskRunner {
             }
             ContainerWaitOutcome::State(state) => self.handle_end(&state).await,
             ContainerWaitOutcome::Removed => self.report_gone("starting", FailureKind::Start),
-            ContainerWaitOutcome::NetworkLost => self.stop(NETWORK_LOST).await,
+            ContainerWaitOutcome::NetworkLost => self.handle_network_loss().await,
             ContainerWaitOutcome::Restarted | ContainerWaitOutcome::ShouldStop => {}
         }
     }
@@ -609,7 +609,7 @@ impl TaskRunner {
             ContainerWaitOutcome::State(state) => self.handle_end(&state).await,
             ContainerWaitOutcome::Restarted => self.report(TaskState::Running, "restarted"),
             ContainerWaitOutcome::Removed => self.report_gone("started", FailureKind::Other),
-            ContainerWaitOutcome::NetworkLost => self.stop(NETWORK_LOST).await,
+            ContainerWaitOutcome::NetworkLost => self.handle_network_loss().await,
             ContainerWaitOutcome::ShouldStop => {}
         }
     }
@@ -680,6 +680,25 @@ impl TaskRunner {
             // The next step looks at the container again.
             Ok(_) | Err(_) => {}
         }
+    }
+
+    /// Handles a task whose network belonged to a container that has stopped. A leader replaces such a task. Without one, the
+    /// node restarts the other container, and then this one, which thereby joins the new network namespace.
+    async fn handle_network_loss(&mut self) {
+        let may_restart = !must_not_run_twice(&self.task) && self.is_only_user_of_storage();
+        if may_restart && !self.leader.answers().await {
+            let (engine, name) = (self.engine.clone(), self.name());
+            let mut desired = self.desired.clone();
+            let is_provider_back = tokio::select! {
+                () = network_provider::wait_until_back(&engine, &name) => true,
+                _ = self.leader.stays_away_for(Duration::MAX) => false,
+                _ = desired.wait_for(|&desired| !desired.is_wanted()) => return,
+            };
+            if is_provider_back && engine.containers().stop(&name, None).await.is_ok() {
+                return self.restart().await;
+            }
+        }
+        self.stop(NETWORK_LOST).await;
     }
 
     /// Returns whether no other node can mount the task's volumes, and no operation is replacing them.

@@ -47,7 +47,8 @@ fn only_task_serves_without_its_daemon_and_is_restarted_without_a_leader() {
     let serve = "cp /run/secrets/word /data/index.html; exec httpd -f -p 8000 -h /data";
     let compose = format!(
         "services:
-  db: {{{SERVER}, command: [sh, -c, '{serve}'], volumes: ['data:/data'], secrets: [word], ports: ['8080:8000'], {}}}
+  db: {{{SERVER}, command: [sh, -c, '{serve}'], volumes: ['data:/data'], secrets: [word], ports: ['8080:8000', '8081:81'], {}}}
+  sidecar: {{{SERVER}, command: httpd -f -p 81 -h /etc, network_mode: 'service:db'}}
   web: {{{SERVER}, command: sleep 999, {}}}
 volumes: {{data: {{}}}}
 secrets: {{word: {{file: word}}}}",
@@ -63,16 +64,17 @@ secrets: {{word: {{file: word}}}}",
     manager.prints("skep exec web timeout 5 wget -qO- db:8000", "honey");
     cluster.host(2).start_daemon();
     manager.awaits("skep why", "No problems");
-    let container = worker.ok("skep ps -q");
+    let container = worker.ok("skep ps -qf name=shop_db");
 
     // The crash comes before the worker can know that its leader is gone.
     cluster.host(1).power().cut();
-    worker.ok("kill -9 $(skep inspect -f '{{.State.Pid}}' $(skep ps -q))");
-    worker.awaits("grep -c 'restarting a task' ../log", "1");
+    worker.ok("kill -9 $(skep inspect -f '{{.State.Pid}}' $(skep ps -qf name=shop_db))");
+    worker.awaits("grep -c 'restarting a task' ../log", "2");
     worker.awaits("curl -sm 1 127.0.0.1:8080", "honey");
+    worker.awaits("curl -sm 1 127.0.0.1:8081/hosts", "localhost");
     cluster.host(1).power().on();
     manager.awaits("skep exec web timeout 2 wget -qO- db:8000", "honey");
-    assert_eq!(worker.ok("skep ps -q"), container);
+    assert_eq!(worker.ok("skep ps -qf name=shop_db"), container);
 }
 
 #[test]
@@ -83,8 +85,7 @@ fn neither_a_stopped_daemon_nor_a_shutdown_costs_a_write() {
     let (manager, home) = (terminal(cluster.host(1)), cluster.host(2));
     let serve = "trap \"echo stopped >>/data/log; exit\" TERM; while :; do sleep 0.1; done";
     let compose = format!(
-        "services: {{db: {{{SERVER}, command: [sh, -c, '{serve}'], volumes: ['data:/data'], x-exclusive: true}},
-  web: {{{SERVER}, command: httpd -f, ports: ['8080:80']}}}}
+        "services: {{db: {{{SERVER}, command: [sh, -c, '{serve}'], volumes: ['data:/data'], x-exclusive: true}}}}
 volumes: {{data: {{x-standby: {{every: 10m, failover: {{max-loss: 1h}}}}}}}}"
     );
     manager.write("compose.yaml", &compose);

@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 
 use skep_model::container::MountKind;
 use skep_model::node::NodeRemoval;
+use skep_model::managed_volume::CopyState;
 use skep_model::object::Record;
 use skep_model::{
     Application, CsiVolume, ManagedVolume, Network, NetworkAttachment, NetworkId, Node, NodeId, NodeRole, Owner,
@@ -63,6 +64,8 @@ pub enum Key {
     Testing,
     /// The applications that are previews.
     Preview,
+    /// The managed volumes that have a standby copy.
+    Standby,
     /// The networks that are not encrypted.
     Unencrypted,
 }
@@ -163,7 +166,9 @@ impl Indexed for CsiVolume {
 
 impl Indexed for ManagedVolume {
     fn keys(&self) -> Vec<Key> {
-        self.copies.iter().map(|copy| Key::Node(copy.node)).chain(self.owner.and_then(owner_key)).collect()
+        let nodes = self.copies.iter().map(|copy| Key::Node(copy.node));
+        let standby = self.copies_in(CopyState::Standby).next().map(|_| Key::Standby);
+        nodes.chain(self.owner.and_then(owner_key)).chain(standby).collect()
     }
 }
 

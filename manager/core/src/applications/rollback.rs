@@ -9,7 +9,7 @@ use skep_model::application::{
 };
 use skep_model::risk::{Risk, RiskKind};
 use skep_model::units::Nanos;
-use skep_model::{Application, Release, ReleaseId, SecretId, Service, ServiceSpec};
+use skep_model::{Application, Release, ReleaseId, SecretId, Service, ServiceSpec, TaskState};
 use skep_tables::Tables;
 
 use super::deployment::{NewRelease, start_release};
@@ -175,7 +175,7 @@ impl FailedRelease<'_> {
             failure.notes.push(format!("These jobs have run since release {}: {jobs}.", self.fallback.release));
         }
 
-        let reason = match attempt(draft, |draft| self.undo(draft)) {
+        let reason = match attempt(draft, self.application, |draft| self.undo(draft)) {
             Ok(notes) => {
                 failure.rollback = AutomaticRollback::Whole;
                 return failure.notes.extend(notes);
@@ -186,7 +186,7 @@ impl FailedRelease<'_> {
             failure.rollback_error = Some(reason);
             return;
         }
-        match attempt(draft, |draft| self.return_code(draft)) {
+        match attempt(draft, self.application, |draft| self.return_code(draft)) {
             Ok(services) => failure.rollback = AutomaticRollback::Code(services),
             Err(other) if other == reason => return failure.rollback_error = Some(reason),
             Err(other) => failure.rollback_error = Some(other),
@@ -346,16 +346,42 @@ impl FailedRelease<'_> {
     }
 }
 
-/// Makes the changes of `step` if it succeeds, and if the store would accept them. Otherwise, returns the reason.
+/// Makes the changes of `step` if it succeeds, if the store would accept them, and if they cut no import off. Otherwise,
+/// returns the reason.
 fn attempt<T>(
     draft: &mut Draft<'_>,
+    application: &Application,
     step: impl FnOnce(&mut Draft<'_>) -> Result<T, ControlError>,
 ) -> Result<T, String> {
     let mut copy = draft.clone();
     let value = step(&mut copy).map_err(|error| error.message)?;
     confinement::check(copy.base(), &copy.transaction())?;
+    if let Some(name) = interrupted_start(&copy, application) {
+        return Err(format!("service {name} is still starting, and may be importing or recovering its data"));
+    }
     *draft = copy;
     Ok(value)
+}
+
+/// Returns the name of a service with data whose start `draft` would interrupt, although it may still succeed.
+fn interrupted_start(draft: &Draft<'_>, application: &Application) -> Option<String> {
+    let before = draft.base();
+    let is_interrupted = |service: &&Arc<Service>| {
+        let template = &service.spec.task_template;
+        let after = draft.tables().services.get(service.id);
+        let is_kept = after.is_some_and(|after| !after.removed && after.spec.task_template == *template);
+
+        let tasks = || before.tasks_of_service(service.id).filter(|task| task.spec == *template);
+        let has_crashed =
+            tasks().any(|task| task.status.state == TaskState::Failed && task.status.interruption.is_none());
+        let is_starting = tasks().any(|task| {
+            let status = &task.status;
+            let has_process = status.container_status.as_ref().is_some_and(|container| container.pid != 0);
+            task.keeps_starting && status.state == TaskState::Starting && has_process && !status.has_unusable_check
+        });
+        is_starting && !has_crashed && !is_kept
+    };
+    services_of(before, application).find(is_interrupted).map(|service| service.spec.name.clone())
 }
 
 fn require_no_risk(found: &[Risk]) -> Result<(), ControlError> {

@@ -44,10 +44,12 @@ impl Announcement {
     }
 }
 
-/// Returns whether a service publishes a port through the routing mesh. All nodes are then in the ingress
-/// network.
+/// Returns whether all nodes are in the ingress network, and therefore have tunnels to each other.
+///
+/// A port in the routing mesh needs that. So does a volume with a standby copy: before a failover, the leader asks whether
+/// the volume's node still answers through its tunnels.
 pub(crate) fn is_mesh_in_use(tables: &Tables) -> bool {
-    tables.services.has(Key::Ingress)
+    tables.services.has(Key::Ingress) || tables.managed_volumes.has(Key::Standby)
 }
 
 /// Returns the node of each task and container in a network.

@@ -258,3 +258,19 @@ fn random_series_lose_nothing_without_consent_touch_no_working_service_and_come_
         assert!(!world.tables.applications.has(Key::Changing), "{log:#?} {}", state(&world));
     }
 }
+
+#[test]
+fn failed_release_does_not_cut_an_import_off() {
+    let mut world = site(vec![service("web", "one")]);
+    world.on_start = |task| {
+        task.running_since = None;
+        task.status.state = TaskState::Starting;
+        task.status.container_status = Some(skep_model::task::ContainerStatus { pid: 7, ..Default::default() });
+    };
+    let with_database = compose(&world, vec![service("web", "one"), written("db", "import", "data:/d")]);
+    submit(&mut world, with_database).unwrap();
+
+    finish(&mut world);
+    check(&world, &["at 2;", "service db was not ready"]);
+    assert!(world.tables.tasks.iter().any(|task| task.service_name == "db" && task.is_runnable()));
+}
