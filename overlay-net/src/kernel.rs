@@ -26,15 +26,15 @@ use rtnetlink::packet_route::neighbour::NeighbourState;
 use rtnetlink::packet_route::route::RouteMessage;
 use rtnetlink::packet_route::rule::RuleAction;
 use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
+use skep_host_net::host_link::{
+    HostLink, MESH_HOST_ADDRESS, MESH_HOST_ADDRESS_V6, MESH_PREFIX_LEN, MESH_PREFIX_LEN_V6, ensure_sysctl,
+};
 use skep_host_net::{
-    Ipv6Prefix, LOOPBACK_INDEX, Netlink, Netns, add_ipv6_address, allow_ipv6, allow_ipv6_in, forward_ipv6, has_ipv6,
+    Ipv6Prefix, LOOPBACK_INDEX, Netlink, Netns, add_ipv6_address, allow_ipv6_in, forward_ipv6, has_ipv6,
     ignore_already_exists, link_index,
 };
 use skep_model::IpSubnet;
-use uplink::{
-    HOST_ADDRESS, HOST_ADDRESS_V6, MESH_DEVICE, OVERLAY_ADDRESS, OVERLAY_ADDRESS_V6, UPLINK, UPLINK_PREFIX_LEN,
-    UPLINK_V6_PREFIX_LEN,
-};
+use uplink::{MESH_DEVICE, OVERLAY_ADDRESS, OVERLAY_ADDRESS_V6, UPLINK};
 use vxlan::{Vxlan, VxlanState};
 
 use crate::fast_path_state::FastPathState;
@@ -91,9 +91,9 @@ impl KernelNetwork {
             connect_namespaces(&host, &overlay, &netns).await.map_err(io::Error::other)?;
         }
         netns.run(|| set_sysctls(&OVERLAY_SYSCTLS)).await?;
-        set_sysctls(&HOST_SYSCTLS)?;
+        HostLink::mesh().ensure(host.handle()).await?;
         if has_ipv6() {
-            connect_namespaces_v6(&host, &overlay, &netns).await?;
+            configure_uplink_v6(&overlay, &netns).await?;
         }
         let uplink = link_index(overlay.handle(), UPLINK)
             .await
@@ -244,36 +244,25 @@ async fn connect_namespaces(host: &Netlink, overlay: &Netlink, netns: &Netns) ->
     let peer = LinkUnspec::new_with_name(UPLINK).setns_by_fd(netns.as_raw_fd());
     let pair = LinkVeth::new(MESH_DEVICE, UPLINK).set_info_data(InfoData::Veth(InfoVeth::Peer(peer.build()))).up();
     host.handle().link().add(pair.build()).execute().await?;
-    let index = link_index(host.handle(), MESH_DEVICE).await.ok_or(rtnetlink::Error::RequestFailed)?;
-    host.handle().address().add(index, HOST_ADDRESS.into(), UPLINK_PREFIX_LEN).execute().await?;
     let handle = overlay.handle();
     let uplink = link_index(handle, UPLINK).await.ok_or(rtnetlink::Error::RequestFailed)?;
     for index in [LOOPBACK_INDEX, uplink] {
         handle.link().set(LinkUnspec::new_with_index(index).up().build()).execute().await?;
     }
-    handle.address().add(uplink, OVERLAY_ADDRESS.into(), UPLINK_PREFIX_LEN).execute().await?;
-    handle.route().add(RouteMessageBuilder::<Ipv4Addr>::new().gateway(HOST_ADDRESS).build()).execute().await
+    handle.address().add(uplink, OVERLAY_ADDRESS.into(), MESH_PREFIX_LEN).execute().await?;
+    handle.route().add(RouteMessageBuilder::<Ipv4Addr>::new().gateway(MESH_HOST_ADDRESS).build()).execute().await
 }
 
-/// Adds IPv6 addresses and routes to the veth pair. An existing namespace may lack them.
-async fn connect_namespaces_v6(host: &Netlink, overlay: &Netlink, netns: &Netns) -> io::Result<()> {
-    tokio::task::spawn_blocking(|| {
-        allow_ipv6(MESH_DEVICE);
-        forward_ipv6()
-    })
-    .await
-    .map_err(io::Error::other)??;
+/// Adds the IPv6 address and the default route of the overlay namespace. An existing namespace may lack them.
+async fn configure_uplink_v6(overlay: &Netlink, netns: &Netns) -> io::Result<()> {
     netns.run(forward_ipv6).await?;
     allow_ipv6_in(netns, UPLINK.to_owned()).await?;
     let add = async {
-        for (handle, device, address) in
-            [(host.handle(), MESH_DEVICE, HOST_ADDRESS_V6), (overlay.handle(), UPLINK, OVERLAY_ADDRESS_V6)]
-        {
-            let index = link_index(handle, device).await.ok_or(rtnetlink::Error::RequestFailed)?;
-            add_ipv6_address(handle, index, address, Ipv6Prefix::WithRoute(UPLINK_V6_PREFIX_LEN)).await?;
-        }
-        let out = RouteMessageBuilder::<Ipv6Addr>::new().gateway(HOST_ADDRESS_V6).build();
-        overlay.handle().route().add(out).replace().execute().await
+        let handle = overlay.handle();
+        let index = link_index(handle, UPLINK).await.ok_or(rtnetlink::Error::RequestFailed)?;
+        add_ipv6_address(handle, index, OVERLAY_ADDRESS_V6, Ipv6Prefix::WithRoute(MESH_PREFIX_LEN_V6)).await?;
+        let out = RouteMessageBuilder::<Ipv6Addr>::new().gateway(MESH_HOST_ADDRESS_V6).build();
+        handle.route().add(out).replace().execute().await
     };
     add.await.map_err(io::Error::other)
 }
@@ -335,21 +324,7 @@ fn disable_ipv6_by_default() -> io::Result<()> {
 /// route than requests.
 const OVERLAY_SYSCTLS: [(&str, &str); 3] =
     [("net/ipv4/ip_forward", "1"), ("net/ipv4/conf/all/rp_filter", "0"), ("net/ipv4/conf/default/rp_filter", "0")];
-const HOST_SYSCTLS: [(&str, &str); 3] = [
-    ("net/ipv4/ip_forward", "1"),
-    // Host processes that connect to published ports of the same host use the source address
-    // 127.0.0.1. This setting allows the kernel to route such packets.
-    ("net/ipv4/conf/skep-mesh/route_localnet", "1"),
-    ("net/ipv4/conf/skep-mesh/rp_filter", "2"),
-];
 
 fn set_sysctls(sysctls: &[(&str, &str)]) -> io::Result<()> {
-    for (name, value) in sysctls {
-        let path = format!("/proc/sys/{name}");
-        let current = std::fs::read_to_string(&path).unwrap_or_default();
-        if current.trim() != *value {
-            std::fs::write(&path, value).map_err(|error| io::Error::new(error.kind(), format!("{path}: {error}")))?;
-        }
-    }
-    Ok(())
+    sysctls.iter().try_for_each(|(name, value)| ensure_sysctl(name, value).map(drop))
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use skep_host_net::conntrack::{Connection, delete_connections};
-use skep_host_net::{Netns, has_ipv6, nfnetlink};
+use skep_host_net::{Netns, has_ipv6, is_ipv6_only, nfnetlink};
 use skep_model::overlay::{Digests, NetworkObject, NetworkObjectKey, OverlayNetwork, Peer};
 use skep_model::port::{PortConfig, Protocol};
 use skep_model::{NetworkId, NodeId, with_causes};
@@ -28,7 +28,7 @@ use crate::kernel::uplink::OVERLAY_ADDRESS;
 use crate::keys::KeyRing;
 use crate::path::client::{DataPathClient, terminate_process};
 use crate::path::{DataPathConfig, TunnelStatus};
-use crate::plan::{DataPlaneInputs, HostPublishedPort, LocalContainer, own_address};
+use crate::plan::{DataPlaneInputs, HostPublishedPort, LocalContainer, egress_ipv6, own_address};
 use crate::planner::{Outdated, Planner};
 use crate::rules::delete_host_tables;
 use crate::silent_nodes::UnresponsiveNodes;
@@ -118,6 +118,8 @@ struct DesiredOverlayState {
 #[derive(skep_thread_safe::ThreadSafe)]
 pub struct Overlay {
     config: OverlayConfig,
+    /// Whether the host had no default route for IPv4 when the daemon started.
+    is_ipv6_only: bool,
     keys: Mutex<KeyRing>,
     public_keys: watch::Sender<Vec<[u8; 32]>>,
     inputs: Mutex<DesiredOverlayState>,
@@ -144,6 +146,7 @@ impl Overlay {
         let keys = KeyRing::open(&config.keys)?;
         Ok(Arc::new(Self {
             config,
+            is_ipv6_only: is_ipv6_only(),
             public_keys: watch::channel(keys.public()).0,
             keys: Mutex::new(keys),
             inputs: Mutex::default(),
@@ -308,7 +311,8 @@ impl Overlay {
         for key in &update.removed {
             inputs.objects.remove(key);
         }
-        inputs.objects.extend(update.objects.into_iter().map(without_unsupported_ipv6).map(|it| (it.key(), it)));
+        let objects = update.objects.into_iter().map(|object| with_ipv6_of_host(object, self.is_ipv6_only));
+        inputs.objects.extend(objects.map(|it| (it.key(), it)));
         // Peers have the lowest keys.
         let peers = inputs.objects.values().map_while(|object| match object {
             NetworkObject::Peer(peer) => Some(peer),
@@ -677,11 +681,15 @@ impl Overlay {
     }
 }
 
-/// Removes the IPv6 configuration of a network if this host does not support IPv6.
-fn without_unsupported_ipv6(object: NetworkObject) -> NetworkObject {
+/// Adapts a network to this host. Removes its IPv6 configuration if the kernel does not support IPv6. Adds one if containers
+/// could not reach the internet without it.
+fn with_ipv6_of_host(object: NetworkObject, is_ipv6_only: bool) -> NetworkObject {
     match object {
         NetworkObject::Network(network) if !has_ipv6() => {
             NetworkObject::Network(OverlayNetwork { v6: None, ..network })
+        }
+        NetworkObject::Network(network) if is_ipv6_only && network.v6.is_none() && !network.internal => {
+            NetworkObject::Network(OverlayNetwork { v6: egress_ipv6(&network), ..network })
         }
         other => other,
     }

@@ -2,7 +2,7 @@
 //! state and the local containers. This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
 use skep_host_net::allowed_clients;
@@ -13,7 +13,9 @@ use skep_model::overlay::{
 };
 use skep_model::port::{PortConfig, Protocol};
 use skep_model::target::{Frontend, Targets};
-use skep_model::{AttachmentId, IpSubnet, NetworkId, NodeId, Owner, SecretBytes, ServiceId, TaskId};
+use skep_model::{
+    AttachmentId, IpSubnet, NetworkId, NodeId, OverlayIpv6, Owner, SecretBytes, ServiceId, SubnetV6, TaskId,
+};
 use skep_name_server::{Group, Zone};
 
 use crate::fast_path_state::{FastPathState, PeerTransport};
@@ -285,6 +287,16 @@ pub(crate) fn own_address(objects: &BTreeMap<NetworkObjectKey, NetworkObject>, o
     peer.endpoint.parse().ok().map(|endpoint: SocketAddr| endpoint.ip())
 }
 
+/// Returns the IPv6 settings with which the containers of a network without IPv6 reach the internet from an IPv6-only host.
+///
+/// Other nodes do not know these addresses, so DNS does not list them. The subnet ends with the bits of the IPv4 subnet.
+pub(crate) fn egress_ipv6(network: &OverlayNetwork) -> Option<OverlayIpv6> {
+    const PREFIX: Ipv6Addr = Ipv6Addr::new(0xfd73, 0x6b65, 0x7078, 0, 0, 0, 0, 0);
+    let base = Ipv6Addr::from_bits(PREFIX.to_bits() | u128::from(network.subnet.base().to_bits()));
+    let subnet = SubnetV6::new(base, 96 + network.subnet.prefix_len())?;
+    OverlayIpv6::new(subnet, None, network.subnet, network.gateway).ok()
+}
+
 /// Converts the IPv4 address `host` to the same container's address in `family`. Returns `None` if
 /// the network does not support this family.
 fn address_in(family: Family, network: &OverlayNetwork, host: Ipv4Addr) -> Option<IpAddr> {
@@ -442,8 +454,13 @@ fn overlay_rules(input: &DataPlaneInputs<'_>, backends: &Backends, family: Famil
         .filter(|task| task.node == input.own)
         .for_each(|task| own_tasks.entry(task.service).or_default().push(task));
     let own_targets = ingress.map(|ingress| input.own_targets(ingress.id)).unwrap_or_default();
+    // The only replica of a service with a fixed address has that address itself. Packets then need no translation.
+    let task_addresses: BTreeSet<_> = input.tasks().flat_map(|task| &task.addresses).collect();
     for service in input.services() {
         for joined in &service.networks {
+            if joined.vip.is_some_and(|vip| task_addresses.contains(&(joined.network, vip))) {
+                continue;
+            }
             add_vip(input, &mut rules, service, joined, backends);
             for task in own_tasks.get(&service.id).into_iter().flatten() {
                 add_own_vip(input, &mut rules, task, joined);
@@ -624,7 +641,7 @@ fn zone(network: &OverlayNetwork, members: &Members<'_>, backends: &Backends) ->
     }
     add_private_names(&mut zone, network, members, backends, &reserved);
     zone.reverse = reverse_names(members).map(|(at, name)| (at, format!("{name}.{}", network.name))).collect();
-    if let Some(ipv6) = network.v6 {
+    if let Some(ipv6) = network.v6.filter(|&ipv6| Some(ipv6) != egress_ipv6(network)) {
         let to_v6 = |&at: &Ipv4Addr| ipv6.address(network.subnet, at);
         let record_v6 = |(name, at): (&String, &Vec<Ipv4Addr>)| (name.clone(), at.iter().map(to_v6).collect());
         zone.names_v6 = zone.names.iter().map(record_v6).collect();
@@ -679,7 +696,9 @@ fn service_names<'a>(
     joined: &ServiceNetwork,
     tasks: &[Ipv4Addr],
 ) -> Vec<(String, Vec<Ipv4Addr>)> {
-    let own = joined.vip.map_or_else(|| tasks.to_vec(), |vip| vec![vip]);
+    // After a service with a fixed address was scaled up, that address only leads to its first task.
+    let vip = joined.vip.filter(|vip| tasks.len() < 2 || !tasks.contains(vip));
+    let own = vip.map_or_else(|| tasks.to_vec(), |vip| vec![vip]);
     let both = |name: &String| [(name.clone(), own.clone()), (format!("tasks.{name}"), tasks.to_vec())];
     names.flat_map(both).collect()
 }

@@ -14,6 +14,8 @@ pub(crate) struct Rank {
     pub(crate) avoided: bool,
     /// Whether tasks of the service keep failing on this node, or its conditions make that likely.
     pub(crate) failing: bool,
+    /// Number of tasks with which the next task would share a device, such as a GPU.
+    pub(crate) device_users: i64,
     service_tasks: u32,
     /// Number of tasks with the same [`AppImage`](crate::AppImage) on this node.
     pub(crate) image_tasks: i64,
@@ -77,6 +79,7 @@ impl<'a> Candidate<'a> {
             avoided: self.group.avoided.contains(&self.node.node.id),
             failing: self.node.node.restrictions.is_last_resort
                 || self.node.failing.contains(&self.group.requirements.service),
+            device_users: self.node.device_users(&self.filters.devices, self.new_tasks),
             service_tasks: self.service_tasks + self.new_tasks,
             image_tasks: self.image_tasks + i64::from(self.new_tasks),
             load: self.node.tasks + self.new_tasks,

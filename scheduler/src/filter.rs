@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use skep_model::constraint::Constraint;
+use skep_model::device;
 use skep_model::resources::Resources;
 use skep_model::task::TaskSpec;
 
@@ -18,6 +19,7 @@ pub enum FilterFailure {
     Resources,
     Constraints,
     Platform,
+    Devices,
     HostPort,
     Volumes,
     MaxReplicas,
@@ -33,6 +35,7 @@ impl FilterFailure {
             Self::Resources => format!("insufficient resources on {nodes}"),
             Self::Constraints => format!("scheduling constraints not satisfied on {nodes}"),
             Self::Platform => format!("unsupported platform on {nodes}"),
+            Self::Devices => format!("missing device on {nodes}"),
             Self::HostPort => format!("host-mode port already in use on {nodes}"),
             Self::Volumes => format!("cluster volumes not available on {nodes}"),
             Self::MaxReplicas => format!("max replicas per node limit exceeded on {nodes}"),
@@ -58,6 +61,8 @@ pub(crate) fn explain(rejections: impl Iterator<Item = FilterFailure>) -> String
 pub(crate) struct Filters<'a> {
     constraints: Vec<Constraint>,
     reserved: Resources,
+    /// The CDI names that each task asks for.
+    pub(crate) devices: Vec<&'a str>,
     max_replicas: u64,
     /// The cluster volumes to choose from. `None` if the tasks use no cluster volumes.
     volumes: Option<&'a Volumes>,
@@ -66,12 +71,13 @@ pub(crate) struct Filters<'a> {
 
 impl<'a> Filters<'a> {
     pub(crate) fn new(volumes: &'a Volumes, group: &'a Group) -> Self {
-        let spec: &TaskSpec = &group.requirements.spec;
+        let spec: &'a TaskSpec = &group.requirements.spec;
         Self {
             // Constraints are validated when a service is created. A constraint that cannot be
             // parsed excludes all nodes.
             constraints: spec.placement.constraints.iter().filter_map(|text| text.parse().ok()).collect(),
             reserved: spec.resources.reserved(),
+            devices: spec.container.cdi_names(),
             max_replicas: spec.placement.max_replicas,
             volumes: volumes::mounts(spec).next().map(|_| volumes),
             group,
@@ -102,6 +108,9 @@ impl<'a> Filters<'a> {
         let platform = &node.node.description.platform;
         if !platforms.is_empty() && !platforms.iter().any(|wanted| wanted.runs_on(platform)) {
             return Some(FilterFailure::Platform);
+        }
+        if device::choose(&self.devices, &node.node.description.devices, &[]).is_none() {
+            return Some(FilterFailure::Devices);
         }
         if !node.ports_free(&self.group.requirements.ports) {
             return Some(FilterFailure::HostPort);

@@ -7,7 +7,8 @@
 //! Filters first exclude the nodes that cannot run a task, for example for lack of memory. Among
 //! the remaining nodes, the task goes to the one with the fewest tasks of its service. If there is
 //! a tie, it goes to the one with the fewest tasks of the same application and image, and then to
-//! the one with the fewest tasks overall. The scheduler never moves a task later.
+//! the one with the fewest tasks overall. A task with a GPU first goes where it shares
+//! one with the fewest tasks. The scheduler never moves a task later.
 //!
 //! Without placement preferences, placing n tasks does not usually examine every node: only the
 //! nodes that already run the service or its image, and about n others. For this, [`ClusterView`] keeps the

@@ -159,14 +159,15 @@ impl<'a> GroupPlacement<'a> {
     /// Adds a node that runs no task of the service to the candidates, if it can run one.
     ///
     /// Also assigns one task to the node at once, unless a node with more tasks may be better: the caller
-    /// listed this one in [`Group::avoided`], tasks of the service keep failing on it, or it runs the same image.
+    /// listed this one in [`Group::avoided`], tasks of the service keep failing on it, it runs the same image, or its
+    /// devices are in use.
     fn try_unused_node(&mut self, index: NodeIndex) {
         let mut candidate = Candidate::new(self.view.node(index), self.filters, self.group, 0);
         if candidate.rejection().is_some() {
             return;
         }
         let rank = candidate.rank(index);
-        if !rank.failing && !rank.avoided && rank.image_tasks == 0 {
+        if !rank.failing && !rank.avoided && rank.image_tasks == 0 && rank.device_users == 0 {
             candidate.add_task();
             self.chosen.push(index);
         }

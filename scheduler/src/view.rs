@@ -8,7 +8,7 @@ use skep_model::generic_resource::{GenericResource, count_of};
 use skep_model::port::{PortConfig, Protocol};
 use skep_model::resources::Resources;
 use skep_model::task::{TaskSpec, VolumeAttachment};
-use skep_model::{ApplicationId, CsiVolume, Node, NodeId, Owner, Service, ServiceId, Task};
+use skep_model::{ApplicationId, CsiVolume, Node, NodeId, Owner, Service, ServiceId, Task, device};
 
 use crate::volumes::Volumes;
 
@@ -30,6 +30,8 @@ pub(crate) struct NodeView {
     generic: BTreeMap<String, i64>,
     /// The named generic resources that tasks have or reserve.
     names: BTreeMap<GenericResource, i64>,
+    /// The number of requests for each CDI name.
+    device_requests: BTreeMap<String, i64>,
     pub(crate) tasks: u32,
     /// The number of tasks of each application and image.
     pub(crate) app_images: BTreeMap<AppImage, i64>,
@@ -54,9 +56,24 @@ impl NodeView {
             && wanted.generic.iter().all(is_free)
     }
 
+    /// Returns the number of tasks on the least used device of the kind that `wanted` names first. `new_tasks` further tasks
+    /// have asked for `wanted` on this node.
+    pub(crate) fn device_users(&self, wanted: &[&str], new_tasks: u32) -> i64 {
+        let Some(kind) = wanted.first().map(|name| device::kind(name)) else { return 0 };
+        let devices = i64::try_from(device::of_kind(&self.node.description.devices, kind).len().max(1)).unwrap_or(1);
+
+        let earlier = self.device_requests.iter().map(|(name, &count)| (name.as_str(), count));
+        let requests = earlier.chain(wanted.iter().map(|&name| (name, i64::from(new_tasks))));
+        let requests = requests.filter(|(name, _)| device::kind(name) == kind);
+        requests.map(|(name, count)| if device::is_all(name) { count * devices } else { count }).sum::<i64>() / devices
+    }
+
     /// Reserves the resources and ports of `times` identical tasks, or releases them if `times` is negative.
     fn reserve(&mut self, requirements: &TaskRequirements, times: i64) {
         fixed_ports(&requirements.ports).for_each(|port| count(&mut self.host_ports, port, times));
+        for name in requirements.spec.container.cdi_names() {
+            count(&mut self.device_requests, name.to_owned(), times);
+        }
         let Some(reserved) = &requirements.spec.resources.reservations else { return };
         self.reserved.nano_cpus.0 += reserved.nano_cpus.0 * times;
         self.reserved.memory_bytes.0 += reserved.memory_bytes.0 * times;
@@ -179,6 +196,7 @@ impl ClusterView {
             reserved: Resources::default(),
             generic: BTreeMap::new(),
             names: BTreeMap::new(),
+            device_requests: BTreeMap::new(),
             tasks: 0,
             app_images: BTreeMap::new(),
             host_ports: BTreeMap::new(),

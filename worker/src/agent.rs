@@ -605,6 +605,8 @@ impl NodeUpdates {
         self.description.failing_loops = self.loops.stuck();
         self.description.answering_down_nodes = self.overlay.answering_down_nodes();
         self.description.paused_tasks = tasks_with(&self.engine, is_paused);
+        self.description.devices = self.engine.cdi_devices();
+        self.description.closed_web_ports = self.engine.networks().closed_web_ports().map(str::to_owned);
         self.description.is_shutting_down = *self.is_shutting_down.borrow_and_update();
         self.update_disk();
         self.update_subnets();
@@ -658,6 +660,8 @@ impl NodeUpdates {
             || standalone_users(&self.engine) != self.standalone_users
             || self.overlay.answering_down_nodes() != self.description.answering_down_nodes
             || tasks_with(&self.engine, is_paused) != self.description.paused_tasks
+            || self.engine.cdi_devices() != self.description.devices
+            || self.engine.networks().closed_web_ports() != self.description.closed_web_ports.as_deref()
             || host_state::needs_reboot() != self.description.needs_reboot
             || (self.host_addresses)() != self.description.addresses
             || self

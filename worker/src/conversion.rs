@@ -58,8 +58,7 @@ pub(crate) fn container_config(
     let mounts: Vec<Mount> =
         spec.mounts.iter().filter(is_available).map(|mount| with_host_path(mount, volumes)).collect();
     let (volumes, mounts) = mounts.iter().partition::<Vec<_>, _>(|mount| is_block_device(mount));
-    let (cdi_devices, devices) =
-        spec.devices.iter().partition::<Vec<_>, _>(|device| skep_engine::is_cdi_name(&device.path_on_host));
+    let devices = spec.devices.iter().filter(|device| device.path_on_host.starts_with('/'));
     Ok(ContainerConfig {
         name: task.name(),
         image: spec.image.clone(),
@@ -74,8 +73,8 @@ pub(crate) fn container_config(
         hostname: task.host_name.clone().unwrap_or_else(|| spec.hostname.clone()),
         labels: labels(task, node.id),
         mounts: mounts.into_iter().map(container_mount).collect(),
-        devices: volumes.into_iter().map(volume_device).chain(devices.into_iter().map(device)).collect(),
-        cdi_devices: cdi_devices.into_iter().map(|device| device.path_on_host.clone()).collect(),
+        devices: volumes.into_iter().map(volume_device).chain(devices.map(device)).collect(),
+        cdi_devices: task.devices.clone(),
         privileged: spec.privileged,
         is_confined: task.is_confined,
         blocks_metadata: task.blocks_metadata,
@@ -501,7 +500,8 @@ mod tests {
             config.devices,
             [HostDevice { host_path: "/dev/fuse".into(), path: "/dev/fuse".into(), access: "rwm".into() }]
         );
-        assert_eq!(config.cdi_devices, ["example.com/gpu=0"]);
+        let task = Task { devices: vec!["example.com/gpu=1".into()], ..fixtures::task(1, 1, 1) };
+        assert_eq!(convert_task(&task).cdi_devices, ["example.com/gpu=1"], "the leader chooses the device");
     }
 
     #[test]

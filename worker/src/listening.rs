@@ -1,38 +1,112 @@
 //! Checks whether a container listens on its ports and accepts connections, using the kernel's socket
 //! tables.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Once;
 
 use skep_host_net::Netns;
+use skep_host_net::nfnetlink::{Batch, commit};
+use skep_host_net::nftables::{DnatTarget, Expression, Family, Field, Hook, HookPoint, TCP, Table, UDP, Value};
 use skep_host_net::tcp_sockets::{self, TcpConnection};
 use skep_model::port::EPHEMERAL_PORT_MIN;
-use skep_model::with_causes;
+use skep_model::{Task, with_causes};
 
-/// Returns how many of `ports` have a TCP listener in the network namespace of process `pid`.
-pub(crate) async fn count(pid: i32, ports: &[u16]) -> usize {
-    let listening: BTreeSet<u16> = listeners(pid).await.into_iter().map(|(port, _)| port).collect();
-    ports.iter().filter(|port| listening.contains(port)).count()
+/// The listening sockets of a container, as seen by its clients.
+///
+/// Under Compose, the address of a container's host name is also the one at which published ports arrive, and many servers bind
+/// only that address. A task gets such requests at its address in the ingress network instead. So if a server has bound one
+/// other address, a rule in the container's namespace forwards the requests to it. Other containers need no rules.
+pub(crate) struct Listeners {
+    pid: i32,
+    /// The address at which requests for routes and published ports arrive, if the container is in an overlay network.
+    entry: Option<Ipv4Addr>,
+    /// The address to which the rules forward each protocol and port.
+    forwarded: BTreeMap<(u8, u16), Ipv4Addr>,
 }
 
-/// Returns the TCP ports on which other containers can connect to that of process `pid`, and those
-/// that only accept connections from the container itself. Omits ports that the kernel may have chosen,
-/// unless they are `expected`.
-pub(crate) async fn ports(pid: i32, expected: &BTreeSet<u16>) -> (Vec<u16>, Vec<u16>) {
-    classify(listeners(pid).await, expected)
+impl Listeners {
+    /// `pid` is a process of the task's container.
+    pub(crate) fn of_task(task: &Task, pid: i32) -> Self {
+        let gets_requests = !task.mesh_ports.is_empty() || !task.ports.is_empty();
+        let entry = task.networks.first().filter(|_| gets_requests).map(|joined| joined.address);
+        Self { pid, entry, forwarded: BTreeMap::new() }
+    }
+
+    /// Returns the TCP ports at which requests reach a server, and those that only accept connections from the container
+    /// itself. Omits ports that the kernel may have chosen, unless they are `expected`.
+    pub(crate) async fn ports(&mut self, expected: &BTreeSet<u16>) -> (Vec<u16>, Vec<u16>) {
+        let mut sockets = listeners(self.pid).await;
+        sockets.retain(|socket| socket.port() < EPHEMERAL_PORT_MIN || expected.contains(&socket.port()));
+        if let Some(entry) = self.entry {
+            self.forward(entry, &sockets).await;
+            sockets.retain(|socket| {
+                let is_forwarded = self.forwarded.get(&(TCP, socket.port())).is_some_and(|&to| socket.ip() == to);
+                socket.ip().is_loopback() || accepts(socket, entry) || is_forwarded
+            });
+        }
+        classify(&sockets)
+    }
+
+    /// Adds the missing rules for `tcp_sockets`, and for the container's UDP sockets.
+    async fn forward(&mut self, entry: Ipv4Addr, tcp_sockets: &[SocketAddr]) {
+        let udp_table = std::fs::read_to_string(format!("/proc/{}/net/udp", self.pid)).unwrap_or_default();
+        let udp_sockets = Vec::from_iter(udp_table.lines().filter_map(unconnected_socket));
+        let mut wanted = self.forwarded.clone();
+        for (protocol, sockets) in [(TCP, tcp_sockets), (UDP, &udp_sockets)] {
+            let is_served = |port: u16| sockets.iter().any(|socket| socket.port() == port && accepts(socket, entry));
+            for socket in sockets.iter().filter(|socket| !socket.ip().is_loopback() && !is_served(socket.port())) {
+                if let IpAddr::V4(address) = socket.ip()
+                    && (protocol == TCP || socket.port() < EPHEMERAL_PORT_MIN)
+                {
+                    wanted.insert((protocol, socket.port()), address);
+                }
+            }
+        }
+        if wanted == self.forwarded {
+            return;
+        }
+
+        let mut batch = Batch::default();
+        forwarding_table(entry, &wanted).replace(&mut batch);
+        let Ok(netns) = Netns::open(format!("/proc/{}/ns/net", self.pid).as_ref()) else { return };
+        match netns.run(move || commit(batch)).await {
+            Ok(()) => self.forwarded = wanted,
+            Err(error) => tracing::debug!(error = with_causes(&error), "cannot forward requests within a container"),
+        }
+    }
+}
+
+/// Returns whether a socket gets the packets for `address`.
+fn accepts(socket: &SocketAddr, address: Ipv4Addr) -> bool {
+    socket.ip().is_unspecified() || socket.ip() == address
+}
+
+fn forwarding_table(entry: Ipv4Addr, targets: &BTreeMap<(u8, u16), Ipv4Addr>) -> Table {
+    let rule = |(&(protocol, port), &address): (&(u8, u16), &Ipv4Addr)| {
+        vec![
+            Expression::Is(Field::Destination, Value::Address(entry.into())),
+            Expression::Is(Field::Protocol, Value::Protocol(protocol)),
+            Expression::Is(Field::DestinationPort, Value::Port(port)),
+            Expression::DestinationNat(vec![DnatTarget { address: address.into(), port: None }]),
+        ]
+    };
+    let mut table = Table::new(Family::V4, "skep_listeners");
+    table.hook("forward", Hook::nat(HookPoint::Prerouting, -100), targets.iter().map(rule).collect());
+    table
 }
 
 /// Returns the TCP ports on which other containers can connect to that of process `pid`, apart from ephemeral ones.
 pub async fn reachable_ports(pid: i32) -> Vec<u16> {
-    ports(pid, &BTreeSet::new()).await.0
+    Listeners { pid, entry: None, forwarded: BTreeMap::new() }.ports(&BTreeSet::new()).await.0
 }
 
-/// Divides the result of [`listeners`] as described for [`ports`].
-fn classify(mut all: Vec<(u16, bool)>, expected: &BTreeSet<u16>) -> (Vec<u16>, Vec<u16>) {
-    all.retain(|(port, _)| *port < EPHEMERAL_PORT_MIN || expected.contains(port));
-    let reachable: BTreeSet<u16> = all.iter().filter(|(_, is_loopback)| !is_loopback).map(|&(port, _)| port).collect();
-    let others: BTreeSet<u16> = all.iter().map(|&(port, _)| port).filter(|port| !reachable.contains(port)).collect();
+/// Returns the ports that other containers can reach, and those that are only bound to a loopback address.
+fn classify(sockets: &[SocketAddr]) -> (Vec<u16>, Vec<u16>) {
+    let reachable =
+        BTreeSet::from_iter(sockets.iter().filter(|socket| !socket.ip().is_loopback()).map(SocketAddr::port));
+    let others = BTreeSet::from_iter(sockets.iter().map(SocketAddr::port).filter(|port| !reachable.contains(port)));
     (Vec::from_iter(reachable), Vec::from_iter(others))
 }
 
@@ -55,9 +129,17 @@ fn unconnected_port(line: &str) -> Option<u16> {
     u16::from_str_radix(local.rsplit_once(':')?.1, 16).ok().filter(|_| remote.ends_with(":0000"))
 }
 
+/// Returns the local address in a line of `/proc/net/udp` for IPv4, unless the socket has a peer.
+fn unconnected_socket(line: &str) -> Option<SocketAddr> {
+    let (address, _) = line.split_whitespace().nth(1)?.split_once(':')?;
+    // The kernel prints the bytes of the address as one number in the CPU's byte order.
+    let address = Ipv4Addr::from(u32::from_str_radix(address, 16).ok()?.to_ne_bytes());
+    Some(SocketAddr::new(address.into(), unconnected_port(line)?))
+}
+
 /// Returns whether other containers can connect to a TCP port of the container of process `pid`.
 pub(crate) async fn is_server(pid: i32) -> bool {
-    listeners(pid).await.iter().any(|&(_, is_loopback)| !is_loopback)
+    listeners(pid).await.iter().any(|socket| !socket.ip().is_loopback())
 }
 
 /// Returns whether the network namespace of process `pid` has TCP connections that no program has
@@ -68,7 +150,7 @@ pub(crate) async fn has_backlog(pid: i32) -> bool {
 
 /// Returns the TCP connections that other containers and hosts have opened to the container of process `pid`.
 pub(crate) async fn incoming_connections(pid: i32) -> Vec<TcpConnection> {
-    let ports: BTreeSet<u16> = listeners(pid).await.into_iter().map(|(port, _)| port).collect();
+    let ports: BTreeSet<u16> = listeners(pid).await.iter().map(SocketAddr::port).collect();
     if ports.is_empty() {
         return Vec::new();
     }
@@ -77,11 +159,10 @@ pub(crate) async fn incoming_connections(pid: i32) -> Vec<TcpConnection> {
     connections
 }
 
-/// Returns the port of each listening socket, and whether it is bound to a loopback address. Leaves out
-/// Skep's own name server.
-async fn listeners(pid: i32) -> Vec<(u16, bool)> {
+/// Returns the address of each listening TCP socket. Leaves out Skep's own name server.
+async fn listeners(pid: i32) -> Vec<SocketAddr> {
     let addresses = inside(pid, tcp_sockets::listeners).await.into_iter().map(|listener| listener.address);
-    addresses.filter(|it| it.ip() != skep_name_server::ADDRESS).map(|it| (it.port(), it.ip().is_loopback())).collect()
+    addresses.filter(|address| address.ip() != skep_name_server::ADDRESS).collect()
 }
 
 /// Calls `read` in the network namespace of process `pid`. Returns the default if the process has ended.
@@ -102,9 +183,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_are_reachable_unless_they_are_only_bound_to_loopback_or_ephemeral() {
-        let listeners = vec![(80, false), (80, true), (5432, true), (40000, false), (50051, false)];
-        assert_eq!(classify(listeners, &[50051].into()), (vec![80, 50051], vec![5432]));
+    fn ports_are_reachable_unless_they_are_only_bound_to_loopback() {
+        let sockets = ["0.0.0.0:80", "127.0.0.1:80", "[::1]:5432", "10.0.1.2:3000"].map(|text| text.parse().unwrap());
+        assert_eq!(classify(&sockets), (vec![80, 3000], vec![5432]));
     }
 
     #[test]

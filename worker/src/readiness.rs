@@ -61,7 +61,9 @@ async fn probe(engine: &Engine, task: &Task, check: &ReadinessCheck, pid: i32) -
         },
         Probe::Http { port, path } => {
             // A server that only listens on the loopback interface is of no use to its clients.
-            let address = task.networks.last().map_or(Ipv4Addr::LOCALHOST, |joined| joined.address);
+            // One that listens on its host name has the address in the task's first network, apart from the ingress network.
+            let named = task.networks.iter().find(|joined| task.named_networks().any(|id| id == joined.network));
+            let address = named.or_else(|| task.networks.first()).map_or(Ipv4Addr::LOCALHOST, |joined| joined.address);
             let outcome = match tokio::time::timeout(timeout, get(pid, (address, *port).into(), path)).await {
                 Ok(Ok(status)) if status.is_success() || status.is_redirection() => return Ok(()),
                 Ok(Ok(status)) => format!("status {status}"),

@@ -23,6 +23,7 @@ use crate::copies::CopyKeeper;
 use crate::exits::TaskExits;
 use crate::images::{ImageAccess, ImagePuller};
 use crate::leases::Leases;
+use crate::listening::Listeners;
 use crate::reporter::TaskStatusReporter;
 use crate::restarts::{LeaderContact, Restarts, must_not_run_twice};
 use crate::shutdown::{self, ShutdownNotice};
@@ -465,19 +466,23 @@ impl TaskRunner {
     async fn await_listening(&self, pid: i32) {
         let ports = self.task.mesh_ports.iter().filter(|(protocol, _)| *protocol == Protocol::Tcp);
         let ports = ports.map(|&(_, port)| port).chain(self.task.awaited_ports.iter().copied());
-        let ports = Vec::from_iter(ports.collect::<BTreeSet<_>>());
+        let ports = BTreeSet::from_iter(ports);
         let routes = self.task.targets.iter().filter(|(frontend, _)| matches!(frontend, Frontend::Route(_)));
         let routed: Vec<u16> = routes.map(|(_, target)| target.port).collect();
         let listens = async {
+            let mut listeners = Listeners::of_task(&self.task, pid);
             let mut first_seen = None;
             while !ports.is_empty() {
-                let count = listening::count(pid, &ports).await;
+                let (open, loopback) = listeners.ports(&ports).await;
+                // It is useless to wait for a server that has chosen a loopback address. The leader explains that.
+                let is_bound = |port: &u16| open.contains(port) || loopback.contains(port);
+                let count = ports.iter().filter(|port| is_bound(port)).count();
                 // Once one port is listening, wait at most `OTHER_PORTS_TIMEOUT` for the rest. Some
                 // never open, such as 443 of a web server without a certificate. The ports of routes must open.
                 if count == ports.len()
                     || count > 0
                         && first_seen.get_or_insert_with(Instant::now).elapsed() > OTHER_PORTS_TIMEOUT
-                        && listening::count(pid, &routed).await == routed.len()
+                        && routed.iter().all(is_bound)
                 {
                     break;
                 }
@@ -553,7 +558,10 @@ impl TaskRunner {
         let expected: BTreeSet<u16> = expected.filter(|port| port.0 == Protocol::Tcp).map(|port| port.1).collect();
         let exposed = self.exposed_ports();
         let start = Instant::now();
-        while let Some(pid) = pid.filter(|_| !self.task.networks.is_empty() || !expected.is_empty()) {
+        let mut listeners = pid.map(|pid| Listeners::of_task(&self.task, pid));
+        while let Some(listeners) =
+            listeners.as_mut().filter(|_| !self.task.networks.is_empty() || !expected.is_empty())
+        {
             let open = &status.listening_ports;
             let lacks_own_port = match &self.task.usual_ports {
                 Some(usual) => open.len() < usual.len(),
@@ -569,7 +577,7 @@ impl TaskRunner {
             let delay = if is_awaited { age / 10 } else { age };
             let delay_max = if is_awaited || !expected.is_empty() { PORT_CHECK_DELAYS.1 } else { Duration::MAX };
             tokio::time::sleep(delay.clamp(PORT_CHECK_DELAYS.0, delay_max)).await;
-            let (ports, mut loopback_ports) = listening::ports(pid, &expected).await;
+            let (ports, mut loopback_ports) = listeners.ports(&expected).await;
             loopback_ports.retain(|port| expected.contains(port) || ports.is_empty() && !expected.is_empty());
             let is_same = (&ports, &loopback_ports) == (&status.listening_ports, &status.loopback_ports);
             if !(is_same || ports.is_empty() && loopback_ports.is_empty()) {

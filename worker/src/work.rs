@@ -25,7 +25,7 @@ use skep_engine::Engine;
 use skep_model::id::OperationId;
 use skep_model::managed_volume::CopyId;
 use skep_model::reboot::BootId;
-use skep_model::work::{Action, Progress, VolumeOrders, Work, WorkError, WorkId, WorkOutput, WorkResult};
+use skep_model::work::{Action, Peer, Progress, VolumeOrders, Work, WorkError, WorkId, WorkOutput, WorkResult};
 use skep_model::{NodeId, encoding};
 pub use streams::{PeerConnector, PeerStream};
 use tokio::sync::{Notify, mpsc, watch};
@@ -195,16 +195,18 @@ impl VolumeWork {
             incoming: Arc::new(incoming.into()),
         };
         pass_pause_order(&context, &action);
-        let client = match action {
-            Action::Send { to: node, .. } | Action::ServeRepository { client: node, .. } => Some((node, queue)),
+        let peer = match &action {
+            Action::Send { to: peer, .. } | Action::ServeRepository { client: peer, .. } => Some(peer.clone()),
             _ => None,
         };
+        let client = peer.as_ref().map(|peer| (peer.node, queue));
         let this = self.clone();
         let own = context.clone();
         self.0.tasks.spawn(async move {
             let outcome = tokio::select! {
                 outcome = AssertUnwindSafe(this.perform_with_generations(action, &own)).catch_unwind() => outcome,
                 never = this.forward_pause_reports(&own) => match never {},
+                never = stay_reachable(&own, peer.as_ref()) => match never {},
             };
             let crashed = |_| Err(WorkError { message: "the work has crashed".into(), is_temporary: false });
             this.report(&own, outcome.unwrap_or_else(crashed));
@@ -311,6 +313,13 @@ impl VolumeWork {
             }
             self.0.new_result.notified().await;
         }
+    }
+}
+
+async fn stay_reachable(context: &WorkContext, client: Option<&Peer>) -> Infallible {
+    match client {
+        Some(client) => context.peers.stay_reachable(client).await,
+        None => std::future::pending().await,
     }
 }
 

@@ -33,6 +33,7 @@ fn containers_observe_the_same_as_with_docker_compose() {
     cluster.hosts().take(3).for_each(Host::start_daemon_with_slow_elections);
     cluster.form_swarm_of(3, 1);
     import_images(cluster.host(1), &docker);
+    cluster.hosts().for_each(|host| host.spawn("busybox", &["nc", "-ll", "-p", "9900", "-e", "echo", "hello"]));
 
     let variable = |name, default: u64| std::env::var(name).map_or(default, |text| text.parse().unwrap());
     let first = variable("SKEP_TEST_SEED", 1);

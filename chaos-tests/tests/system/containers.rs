@@ -374,7 +374,7 @@ fn volumes_keep_data_and_invalid_options_are_named_in_errors() {
     assert_eq!(ok(&["volume", "ls", "-q"]), "data\nfrom-image\n");
     ok(&["volume", "rm", "data", "from-image"]);
     for (args, reason) in [
-        (vec!["run", "--rm", "--gpus", "all", "busybox"], "--gpus"),
+        (vec!["run", "--rm", "--gpus", "all", "busybox"], "nvidia-ctk"),
         (vec!["run", "-d", "--restart", "sometimes", "busybox"], "sometimes"),
         (vec!["run", "-m", "1m", "busybox"], "6MB"),
         (vec!["run", "--mount", "type=bind,src=/not/there,dst=/x", "busybox"], "/not/there"),

@@ -31,6 +31,15 @@ fn run(host: &Host, command: &str) {
     assert!(ran.success, "{command}: {ran:?}");
 }
 
+fn problem_names_the_command_that_opens_the_ports_of_routes(host: &Host) {
+    let shell = crate::sick_nodes::terminal(host);
+    shell.ok("skep service create -d --name site --route shop.test:8000 skep/whoami");
+    shell.awaits("skep why", "its firewall blocks the ports 80 and 443");
+    shell.ok("firewall-cmd --add-service=https");
+    shell.awaits("skep why | grep -c 'its firewall blocks' || true", "0");
+    shell.ok("skep service rm site");
+}
+
 #[test]
 fn container_traffic_passes_other_firewalls() {
     require_root!();
@@ -65,6 +74,9 @@ fn container_traffic_passes_other_firewalls() {
         host.kill_daemon();
         host.start_daemon();
         works(&format!("traffic passes {name}, started before the daemon"));
+        if name == "firewalld" {
+            problem_names_the_command_that_opens_the_ports_of_routes(host);
+        }
         run(host, take_down);
     }
     // The node must report a firewall that it cannot configure. Adding an nftables table triggers

@@ -60,7 +60,7 @@ pub(crate) struct BuildArgs {
     no_cache: bool,
     /// Always attempt to pull a newer version of the base images
     #[arg(long)]
-    pull: bool,
+    pub(super) pull: bool,
     /// Suppress the build output and print image ID on success
     #[arg(short, long)]
     quiet: bool,

@@ -344,7 +344,7 @@ fn image_query(project: &ComposeProject, options: &Options) -> anyhow::Result<Pr
     }
 
     let is_refreshed = |service: &ComposeService| match service.pull_policy {
-        PullPolicy::Always => true,
+        PullPolicy::Always | PullPolicy::Refresh => true,
         PullPolicy::Build => service.build.is_some(),
         PullPolicy::Unset => options.style == Style::Stack(ResolveImagePolicy::Always),
         PullPolicy::Missing | PullPolicy::Never => false,
@@ -386,7 +386,11 @@ async fn provide_images(
                 }
                 resolve_digest(client, &tag, LocalImageUse::Any).await?.0
             }
-            (None, Action::Plan) if is_pulled || !client.exists(&format!("/images/{tag}/json")).await? => {
+            (None, Action::Plan)
+                if is_pulled
+                    || service.pull_policy == PullPolicy::Refresh
+                    || !client.exists(&format!("/images/{tag}/json")).await? =>
+            {
                 with_digest(client, &tag, LocalImageUse::Fallback).await
             }
             (None, _) => continue,

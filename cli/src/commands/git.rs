@@ -50,6 +50,9 @@ pub(crate) enum GitCommand {
         /// Accept a risk that the log of this commit has named, such as lost-value:SMTP_HOST (repeatable)
         #[arg(long, value_name = "RISK", conflicts_with = "branch")]
         accept: Vec<skep_model::risk::RiskId>,
+        /// Pull the latest image for each tag, and build on the latest base images
+        #[arg(long, conflicts_with_all = ["branch", "accept"])]
+        refresh: bool,
     },
     /// Stop deploying the main branch. Previews are still deployed
     Pause(ApplicationArg),
@@ -120,10 +123,10 @@ pub(crate) async fn run(client: &Client, command: GitCommand) -> anyhow::Result<
             client.post(&path(&name, "/check")).await?;
             print_table(&[require_readable(await_check(client, &name).await?)?], OutputArg::default())
         }
-        GitCommand::Retry { branch: BranchArgs { application, branch }, accept } => {
+        GitCommand::Retry { branch: BranchArgs { application, branch }, accept, refresh } => {
             let name = choose(client, &application).await?;
             client
-                .update(&path(&name, "/retry"), &RetryRequest { branch, accept: accept.into_iter().collect() })
+                .update(&path(&name, "/retry"), &RetryRequest { branch, accept: accept.into_iter().collect(), refresh })
                 .await?;
             print_prose("The cluster deploys the commit again. 'skep git logs -f' shows the progress.")
         }

@@ -174,7 +174,7 @@ pub(crate) struct ContainerCreateArgs {
     /// Add a rule to the cgroup allowed devices list, such as 'c 1:3 r' (repeatable)
     #[arg(long = "device-cgroup-rule", value_name = "RULE")]
     device_rules: Vec<String>,
-    /// GPU devices to add to the container (not supported, use --device nvidia.com/gpu=all)
+    /// NVIDIA GPUs to add to the container: all, a number, or device=ID[,ID]
     #[arg(long, value_name = "REQUEST")]
     gpus: Option<String>,
     /// PID namespace to use: host or container:NAME
@@ -386,7 +386,7 @@ fn host_config(args: &ContainerCreateArgs) -> anyhow::Result<HostConfig> {
         device_cgroup_rules: args.device_rules.clone(),
         log_config: LogConfig { driver: args.log_driver.clone(), config: to_map(&args.log_opts) },
         devices: paths.into_iter().map(|text| device(text)).collect(),
-        device_requests: device_requests(names, args.gpus.as_ref()),
+        device_requests: device_requests(names, args.gpus.as_deref())?,
         console_size: crate::streams::terminal_size(args.tty).unwrap_or_default(),
         ..HostConfig::default()
     };
@@ -395,18 +395,36 @@ fn host_config(args: &ContainerCreateArgs) -> anyhow::Result<HostConfig> {
     Ok(host_config)
 }
 
-fn device_requests(cdi_names: Vec<&String>, gpus: Option<&String>) -> Vec<DeviceRequest> {
+fn device_requests(cdi_names: Vec<&String>, gpus: Option<&str>) -> anyhow::Result<Vec<DeviceRequest>> {
     let cdi = DeviceRequest {
         driver: "cdi".to_owned(),
         device_ids: cdi_names.into_iter().cloned().collect(),
         ..DeviceRequest::default()
     };
-    let gpus = gpus.map(|gpus| DeviceRequest {
-        options: BTreeMap::from([("gpus".to_owned(), gpus.clone())]),
-        capabilities: vec![vec!["gpu".to_owned()]],
-        ..DeviceRequest::default()
-    });
-    Some(cdi).filter(|request| !request.device_ids.is_empty()).into_iter().chain(gpus).collect()
+    let gpus = gpus.map(gpu_request).transpose()?;
+    Ok(Some(cdi).filter(|request| !request.device_ids.is_empty()).into_iter().chain(gpus).collect())
+}
+
+/// Parses the value of `--gpus`, such as `all`, `2` or `"device=0,1",capabilities=utility`.
+fn gpu_request(text: &str) -> anyhow::Result<DeviceRequest> {
+    let mut request = DeviceRequest { capabilities: vec![vec!["gpu".to_owned()]], ..DeviceRequest::default() };
+    let mut count = None;
+    let mut key = "count";
+    for field in text.split(',').map(|field| field.trim_matches('"')) {
+        // A field without a key continues the list of the field before it.
+        let value;
+        (key, value) = field.split_once('=').unwrap_or((key, field));
+        match (key, value) {
+            ("count", "all") => count = Some(-1),
+            ("count", _) if let Ok(number) = value.parse() => count = Some(number),
+            ("device", _) => request.device_ids.push(value.to_owned()),
+            ("driver", _) => value.clone_into(&mut request.driver),
+            ("capabilities", _) => request.capabilities[0].push(value.to_owned()),
+            _ => anyhow::bail!("invalid --gpus {text:?}: use all, a number, or device=ID"),
+        }
+    }
+    request.count = count.unwrap_or_else(|| request.device_ids.is_empty().into());
+    Ok(request)
 }
 
 /// Parses all values of a repeatable option.

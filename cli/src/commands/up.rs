@@ -61,6 +61,9 @@ pub(crate) struct DeployArgs {
     /// When to pull images [default: each service's pull_policy, or missing]
     #[arg(long, value_name = "WHEN")]
     pull: Option<PullArg>,
+    /// Pull the latest image for each tag, and build on the latest base images
+    #[arg(long, conflicts_with_all = ["pull", "build"])]
+    refresh: bool,
     /// Send your registry credentials to the nodes that run the services. Only nodes with another
     /// CPU architecture need them: the others fetch the images from this node
     #[arg(long)]
@@ -329,12 +332,17 @@ fn apply_options(project: &mut ComposeProject, args: &DeployArgs) -> anyhow::Res
     builds.try_for_each(|build| build.check_context(&LocalFiles))
 }
 
-/// Applies `--pull`. An image that is built on request is not replaced by the registry's.
+/// Applies `--pull` and `--refresh`. An image that is built on request is not replaced by the registry's.
 fn apply_pull_policy(project: &mut ComposeProject, args: &DeployArgs) {
     for service in &mut project.services {
         let is_built = service.build.is_some() && (args.build || service.pull_policy == PullPolicy::Build);
-        service.pull_policy =
-            if is_built { PullPolicy::Build } else { args.pull.map_or(service.pull_policy, Into::into) };
+        service.pull_policy = match service.pull_policy {
+            PullPolicy::Unset | PullPolicy::Missing | PullPolicy::Build if args.refresh => PullPolicy::Refresh,
+            // With `build`, this value only means that no registry has the service's own image.
+            PullPolicy::Never if args.refresh && service.build.is_some() => PullPolicy::Refresh,
+            _ if is_built => PullPolicy::Build,
+            own => args.pull.map_or(own, Into::into),
+        };
     }
 }
 

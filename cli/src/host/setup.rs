@@ -70,6 +70,8 @@ pub(crate) fn check(target: &ConnectionArgs, format: &OutputArg) -> anyhow::Resu
 /// Installs the running binary on this host and starts the daemon. Can be repeated, for example to
 /// upgrade. Shell completions and manual pages are generated from `command`.
 pub(crate) fn run(args: &SetupArgs, command: clap::Command) -> anyhow::Result<()> {
+    // With a stricter umask, only root could run the program and read its manual.
+    nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
     if let Some(root) = &args.package {
         return InstallLayout::package(root).write(command, None).map(drop);
     }
@@ -96,6 +98,7 @@ pub(crate) fn run(args: &SetupArgs, command: clap::Command) -> anyhow::Result<()
         layout.add_docker_paths()?;
         print_line("Added /usr/bin/docker and /var/run/docker.sock.")?;
     }
+    layout.link_for_sudo()?;
     let version = skep_model::VERSION;
     print_line(&format!("Installed Skep {version} as {}.", layout.program().display()))?;
     // The copy continues even if standard output is closed.

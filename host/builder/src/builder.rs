@@ -17,7 +17,7 @@ use skep_host_files::root::{self, clean};
 use skep_images::builtin::is_builtin;
 use skep_images::credentials::RegistryAccess;
 use skep_images::digest::Digest;
-use skep_images::store::{ConfigBlob, HistoryEntry, Image};
+use skep_images::store::{BaseImage, ConfigBlob, HistoryEntry, Image};
 use skep_images::{Platform, normalize};
 use tokio::sync::{mpsc, watch};
 
@@ -136,8 +136,13 @@ impl StageBuilder {
         if !config_builder.config.env.iter().any(|var| var.starts_with("PATH=")) {
             set_env(&mut config_builder.config.env, "PATH", PATH);
         }
+        let name = if let Some(NamedContext::Image(other)) = named { other } else { name };
+        let is_from_registry =
+            !name.contains('@') && image.published_in(&skep_images::repository(name)).next().is_some();
         Ok(StageState {
             config_builder,
+            base: is_from_registry
+                .then(|| BaseImage { tag: skep_images::with_default_tag(name), id: image.id.clone() }),
             layers: image.layers.clone(),
             history: blob.map(|blob| blob.history).unwrap_or_default(),
             args: BTreeMap::new(),
@@ -175,9 +180,18 @@ impl StageBuilder {
                     drop(progress);
                     pulled
                 };
-                let image = tokio::join!(pulled, drain).0?;
-                self.plan.remember_pull(name, platform, &image)?;
-                image
+                match tokio::join!(pulled, drain).0 {
+                    Ok(image) => {
+                        self.plan.remember_pull(name, platform, &image)?;
+                        image
+                    }
+                    // No registry has a newer version of an image that was built here.
+                    Err(error) => {
+                        let is_own =
+                            |image: &Image| image.published_in(&skep_images::repository(name)).next().is_none();
+                        self.plan.local_image(name, platform).filter(is_own).ok_or(error)?
+                    }
+                }
             }
         };
         self.plan.options.steps.lease(&self.plan.engine, &image.id);

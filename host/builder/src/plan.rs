@@ -328,7 +328,8 @@ impl BuildPlan {
         // Do not change the values of `kind`: they are part of cache keys on disk.
         let kind = if self.options.embeds_cache { "image that tells its steps" } else { "image" };
         let epoch = self.epoch.map(|epoch| epoch.to_string()).unwrap_or_default();
-        let image_key = cache_key(&[&stage.key, &labels, &stage.config_builder.author, kind, &epoch]);
+        let base = stage.base.as_ref().map_or("", |base| &base.tag);
+        let image_key = cache_key(&[&stage.key, &labels, &stage.config_builder.author, kind, &epoch, base]);
         let recipient = self.rights.recipient(&self.options);
         let existing = fs::read_to_string(self.cache_path(&image_key)).ok().filter(|_| !self.options.no_cache);
         let existing = existing.and_then(|id| id.parse::<Digest>().ok());
@@ -346,6 +347,7 @@ impl BuildPlan {
             history: stage.history,
             author: stage.config_builder.author,
             build_cache,
+            base: stage.base,
             ..ConfigBlob::for_platform(stage.platform)
         };
         let raw = serde_json::to_vec(&blob).map_err(|error| failed(error.into()))?;

@@ -90,8 +90,10 @@ impl StageBuilder {
         for mount in &self.with_content_ids(mounts).await? {
             parts.push(format!("{mount:?}"));
             let RunMountKind::Bind { from, source, .. } = &mount.kind else { continue };
+            // Only the mounted files count. For a whole stage or image, the digests of its layers say the same, and are faster.
             let layers = match from.as_str() {
                 "" => None,
+                _ if !clean(source).as_os_str().is_empty() => None,
                 from => match self.origin(from).await? {
                     CopyFromLocation::Layers(layers) => Some(layers),
                     CopyFromLocation::Files(_) => None,

@@ -19,6 +19,8 @@ pub(super) struct StageState {
     pub(super) platform: Platform,
     /// Values of the build arguments declared so far.
     pub(super) args: BTreeMap<String, String>,
+    /// The base image, if it comes from a registry and the Dockerfile names it by a tag.
+    pub(super) base: Option<skep_images::store::BaseImage>,
     /// The cache key of the last step.
     pub(super) key: String,
 }

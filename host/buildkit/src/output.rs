@@ -304,7 +304,7 @@ async fn send_files(session: &Session, output: usize, root: PathBuf) -> Result<(
     // The channel is unbounded, but the client can request each listed file only once.
     let (requests, wanted) = std::sync::mpsc::channel();
     let sending = tokio::task::spawn_blocking(move || {
-        FileSender { root, packets, files: BTreeMap::new(), listed: 0 }.send(&wanted)
+        FileSender { root, packets, files: BTreeMap::new(), first_names: BTreeMap::new(), listed: 0 }.send(&wanted)
     });
     let mut requested = call::<Packet, Packet>(session, output, incoming).await?;
     while let Some(packet) = requested.message().await? {
@@ -324,6 +324,8 @@ struct FileSender {
     root: PathBuf,
     packets: mpsc::Sender<Packet>,
     files: BTreeMap<u32, PathBuf>,
+    /// The first path of each file that has hard links, by device and inode.
+    first_names: BTreeMap<(u64, u64), PathBuf>,
     listed: u32,
 }
 
@@ -353,6 +355,15 @@ impl FileSender {
         self.packets.blocking_send(packet).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 
+    /// Returns the path under which a file was already listed, or an empty path. The client then creates a hard link.
+    fn earlier_name(&mut self, path: &Path, meta: &fs::Metadata) -> PathBuf {
+        if !meta.is_file() || meta.nlink() < 2 {
+            return PathBuf::new();
+        }
+        let first = self.first_names.entry((meta.dev(), meta.ino())).or_insert_with(|| path.to_owned());
+        if first == path { PathBuf::new() } else { first.clone() }
+    }
+
     /// Sends the metadata of all files, each directory before its content. Skips sockets, pipes and
     /// devices.
     fn list(&mut self, dir: &Path) -> io::Result<()> {
@@ -363,7 +374,7 @@ impl FileSender {
             let full = self.root.join(&path);
             let meta = fs::symlink_metadata(&full)?;
             let Some(mode) = go_mode(&meta) else { continue };
-            let link = if meta.is_symlink() { fs::read_link(&full)? } else { PathBuf::new() };
+            let link = if meta.is_symlink() { fs::read_link(&full)? } else { self.earlier_name(&path, &meta) };
             let stat = Stat {
                 path: path.to_string_lossy().into_owned(),
                 mode,

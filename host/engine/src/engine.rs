@@ -234,6 +234,12 @@ impl Engine {
         &self.config.data_dir
     }
 
+    /// Returns the names of the host's CDI devices, sorted. Reads their files.
+    #[must_use]
+    pub fn cdi_devices(&self) -> Vec<String> {
+        crate::container::cdi::cdi_devices(&self.config.cdi_dirs)
+    }
+
     /// Returns the directory for [`ContainerConfig::log_archive`](crate::ContainerConfig::log_archive).
     #[must_use]
     pub fn log_archive_dir(&self) -> PathBuf {

@@ -17,8 +17,8 @@ mod volume;
 
 pub use container::apparmor::{check_apparmor, has_apparmor, has_selinux};
 pub use container::archive::{archive_in_main, archive_out_main};
-pub use container::cdi::{CdiError, cdi_devices, is_cdi_name};
-pub use container::cgroup::{CgroupDriver, has_cgroups_v2};
+pub use container::cdi::{CdiError, is_cdi_name};
+pub use container::cgroup::{CgroupDriver, has_cgroup_controller, has_cgroups_v2};
 pub use container::config::{
     BlockIoLimit, BlockIoLimitKind, ContainerConfig, ContainerLink, ContainerMount, HealthCheck, HostDevice,
     InMemoryFile, MountSource, NamespaceMode, NetworkMode, PublishedPort, RequestedSettings, ResourceLimits,
@@ -47,6 +47,7 @@ pub use engine::{
     ImageHistoryEntry, Images, InputWriter, LoadedImages, LocalNetworkSpec, MountedLayers, NetworkRef, Networks,
     OutputReader, PathStat, RemoveOptions, VolumeCopies, Volumes, WriteHold, is_docker_socket, parse_link,
 };
+pub use skep_host_net::is_ipv6_only;
 pub use skep_local_net::{
     AddressPool, BridgeConfig, ClusterPorts, ConnectParams, DEFAULT_NETWORK, Endpoint, EndpointSpec, HOST_BINDING,
     HostRoutes, INTERFACE_NAME, Ipv4Subnet, Ipv6Subnet, LocalNetwork, MTU, MacAddress, NetworkProvider, Parent,

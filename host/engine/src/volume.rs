@@ -411,9 +411,8 @@ pub(crate) fn populate_within(volume: &Path, from: &Path, guarded_dir: Option<&P
         io::copy(&mut archive, &mut io::sink())?;
         unpacked.and(packing.join().map_err(|_| io::Error::other("reading the image's files panicked"))?)
     })?;
-    // `volume` may be a symlink in `/proc/self/fd`. Appending `.` sets the attributes on the
-    // directory instead of on the link.
-    copy_attributes(from, &volume.join("."), &fs::metadata(from)?)
+    // Both paths may be symlinks in `/proc/self/fd`. Appending `.` selects the directory instead of the link.
+    copy_attributes(&from.join("."), &volume.join("."), &fs::metadata(from)?)
 }
 
 #[cfg(test)]
@@ -423,6 +422,18 @@ mod tests {
     use std::time::{Duration, SystemTime};
 
     use super::*;
+
+    #[test]
+    fn new_volume_gets_the_attributes_of_the_directory_behind_a_descriptor() {
+        let dir = tempfile::tempdir().unwrap();
+        let [image, volume] = ["image", "volume"].map(|name| dir.path().join(name));
+        [&image, &volume].map(fs::create_dir).into_iter().for_each(Result::unwrap);
+        xattr::set(&image, "user.mark", b"1").unwrap();
+        let opened = fs::File::open(&image).unwrap();
+
+        populate_within(&volume, format!("/proc/self/fd/{}", opened.as_raw_fd()).as_ref(), None).unwrap();
+        assert_eq!(xattr::get(&volume, "user.mark").unwrap(), Some(b"1".to_vec()));
+    }
 
     #[test]
     fn volume_is_created_once_and_keeps_its_options() {

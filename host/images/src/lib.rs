@@ -36,7 +36,7 @@ pub use entries::OPAQUE;
 pub use recipient::Recipient;
 pub use skep_image_spec::name::{
     TagError, familiar, name_with_digest, normalize, normalize_new_tag, package_url, repository, repository_path,
-    short_id,
+    short_id, with_default_tag,
 };
 pub use skep_image_spec::platform::{self, Platform, architecture};
 pub use skep_image_spec::signal;

@@ -38,17 +38,15 @@ impl FetchedManifest {
         Ok(Self { manifest, raw, client })
     }
 
-    /// Fetches the manifest and attestations of the image's variant for `platform`. `None` selects
-    /// this host's platform.
-    pub(crate) async fn select(&self, image: &str, platform: Option<&Platform>) -> Result<SelectedVariant, PullError> {
+    /// Returns the manifest of the image's variant for `platform`, parsed and as the original bytes. `None` selects this host's
+    /// platform.
+    pub(crate) async fn manifest_for(
+        &self,
+        image: &str,
+        platform: Option<&Platform>,
+    ) -> Result<(ImageManifest, Vec<u8>), PullError> {
         let index = match &self.manifest.content {
-            ManifestContent::Image(manifest) => {
-                return Ok(SelectedVariant {
-                    manifest: manifest.clone(),
-                    raw: self.raw.clone(),
-                    statements: Vec::new(),
-                });
-            }
+            ManifestContent::Image(manifest) => return Ok((manifest.clone(), self.raw.clone())),
             ManifestContent::Index(index) => index,
         };
         let host = Platform::host();
@@ -59,9 +57,20 @@ impl FetchedManifest {
             let reason = "its index contains another index".to_owned();
             return Err(PullError::Damaged { image: image.to_owned(), reason });
         };
+        Ok((manifest, raw))
+    }
+
+    /// Like [`manifest_for`](Self::manifest_for), but also fetches the attestations of the variant.
+    pub(crate) async fn select(&self, image: &str, platform: Option<&Platform>) -> Result<SelectedVariant, PullError> {
+        let (manifest, raw) = self.manifest_for(image, platform).await?;
+        let index = match &self.manifest.content {
+            ManifestContent::Image(_) => &[][..],
+            ManifestContent::Index(index) => index,
+        };
+        let digest = Digest::of(&raw);
         let mut statements = Vec::new();
         let mut remaining_bytes = ATTESTATIONS_LEN_MAX;
-        let attestations = index.iter().filter(|&other| refers_to(other, &entry.digest));
+        let attestations = index.iter().filter(|&other| refers_to(other, &digest));
         for attestation in attestations.take(ATTESTATIONS_MAX) {
             match self.statements(&attestation.digest, &mut remaining_bytes).await {
                 Ok(fetched) => statements.extend(fetched),

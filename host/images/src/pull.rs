@@ -151,6 +151,30 @@ impl ImageTransfer {
         .await
     }
 
+    /// Returns whether the tag of `image` still stands for `digest`. Only sends `HEAD`, which Docker Hub does not count as a pull.
+    pub async fn has_digest(&self, image: &str, digest: &str, access: &RegistryAccess) -> Result<bool, PullError> {
+        let reference = parse(image)?;
+        let tag = reference.tag().unwrap_or("latest");
+        let found = self.try_registries(image, access, |client| async move {
+            client.digest_of(tag).await.map_err(|error| PullError::from_lookup(image, &error))
+        });
+        Ok(found.await?.as_deref() == Some(digest))
+    }
+
+    /// Returns the ID of the image that a pull for `platform` would get. Downloads no blob.
+    pub async fn image_id(
+        &self,
+        image: &str,
+        platform: &Platform,
+        access: &RegistryAccess,
+    ) -> Result<Digest, PullError> {
+        self.try_registries(image, access, |client| async move {
+            let (manifest, ..) = fetch_manifest(image, client).await?.manifest_for(image, Some(platform)).await?;
+            Ok(manifest.config.digest)
+        })
+        .await
+    }
+
     /// Takes the steps of a pull up to the download of the first blob, which often comes from another server. Stores nothing.
     pub async fn try_pull(&self, image: &str, access: &RegistryAccess) -> Result<(), PullError> {
         self.try_registries(image, access, |client| async move {

@@ -191,6 +191,13 @@ impl RegistryClient {
         self.send(Method::GET, self.url(&format!("blobs/{digest}")), &range).await
     }
 
+    /// Returns the digest of the manifest or index that a tag stands for, if the registry names it in the response to `HEAD`.
+    pub(crate) async fn digest_of(&self, tag: &str) -> Result<Option<String>, RegistryError> {
+        let accept = |request: RequestBuilder| request.header(ACCEPT, MANIFEST_MEDIA_TYPES);
+        let response = self.send(Method::HEAD, self.url(&format!("manifests/{tag}")), &accept).await?;
+        Ok(response.headers().get(DIGEST_HEADER).and_then(|value| value.to_str().ok()).map(str::to_owned))
+    }
+
     /// Returns whether the repository has a blob. Any error status counts as "no": a response to
     /// `HEAD` has no error message, so the subsequent upload reports the error instead.
     pub(crate) async fn has_blob(&self, digest: &Digest) -> Result<bool, RegistryError> {

@@ -119,6 +119,18 @@ pub struct ConfigBlob {
     /// (`--cache-from`).
     #[serde(rename = "skep.build-cache", default, skip_serializing_if = "BTreeMap::is_empty")]
     pub build_cache: BTreeMap<String, StepLayer>,
+    /// The image from a registry on which Skep's builder has built this one.
+    #[serde(rename = "skep.base", default, skip_serializing_if = "Option::is_none")]
+    pub base: Option<BaseImage>,
+}
+
+/// The image in the `FROM` instruction of a build's last stage.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BaseImage {
+    /// The name with the tag, such as `node:22`.
+    pub tag: String,
+    /// The ID of the image that the tag stood for, on the platform of the build.
+    pub id: Digest,
 }
 
 impl ConfigBlob {

@@ -12,12 +12,13 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 use skep_host_files::disk;
 use skep_host_net::has_ipv6;
+use skep_host_net::host_link::MESH_DEVICE;
 use skep_host_net::nfnetlink::{Batch, PacketFilter, commit};
 use skep_host_net::nftables::{
     Expression, Family, Field, Hook, HookPoint, TCP, Table, UDP, Value, delete_table, table_exists,
 };
 
-use crate::firewall_updates::{CLUSTER_DEVICE, WrittenRules};
+use crate::firewall_updates::WrittenRules;
 use crate::{LocalNetwork, LocalNetworks};
 
 /// The name of the tables.
@@ -118,7 +119,7 @@ fn table(family: Family, ports: &ClusterPorts, networks: &BTreeMap<String, Local
         network.parent.is_some() || v4.iter().chain(&v6).any(|gateway| ports.advertised.contains(gateway))
     };
     let bridges = networks.values().filter(|network| !leads_to_nodes(network)).map(|network| network.device.as_str());
-    let devices: Vec<Value> = bridges.chain([CLUSTER_DEVICE]).map(Value::from).collect();
+    let devices: Vec<Value> = bridges.chain([MESH_DEVICE]).map(Value::from).collect();
     ports.udp.iter().for_each(|&port| table.insert("udp_ports", [Value::Port(port)]));
     let has_family = |address: &IpAddr| address.is_ipv6() == (family == Family::V6);
     for &address in ports.nodes.iter().filter(|address| has_family(address)) {

@@ -6,7 +6,10 @@
 
 use std::io;
 
-use crate::local::{CONFINED_NETWORK, DEFAULT_NETWORK, HOST_SOURCE, Ipv4Subnet, LocalNetwork, MTU};
+use skep_host_net::is_ipv6_only;
+use skep_ip::SubnetV6;
+
+use crate::local::{CONFINED_NETWORK, DEFAULT_NETWORK, HOST_SOURCE, Ipv4Subnet, Ipv6Subnet, LocalNetwork, MTU};
 use crate::subnets::HostRoutes;
 use crate::{LocalNetworks, records};
 
@@ -29,6 +32,7 @@ impl LocalNetworks {
         let network = LocalNetwork {
             device: CONFINED_NETWORK.to_owned(),
             has_automatic_subnet: true,
+            v6: is_ipv6_only().then(|| Ipv6Subnet::new(SubnetV6::unique_local(), None)),
             icc_disabled: true,
             options,
             ..LocalNetwork::new(CONFINED_NETWORK, Some(Ipv4Subnet::new(subnet)))

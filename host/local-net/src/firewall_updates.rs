@@ -6,17 +6,15 @@ use std::io;
 
 use skep_errors::with_causes;
 use skep_host_net::conntrack::UdpForwards;
+use skep_host_net::host_link::MESH_DEVICE;
 use skep_host_net::nfnetlink::{Batch, commit};
 use skep_host_net::nftables::{Family, Table};
-use skep_host_net::{firewall, has_ipv6};
+use skep_host_net::{firewall, has_ipv6, web_ports};
 use skep_ip::Protocol;
 
 use crate::lease::AddressLease;
 use crate::ruleset::{published, published_v6, ruleset, ruleset_v6};
 use crate::{LocalNetwork, LocalNetworks, forwarder};
-
-/// The host's network interface that connects it to the overlay networks of the swarm.
-pub(super) const CLUSTER_DEVICE: &str = "skep-mesh";
 
 /// The rules that the daemon last wrote to the kernel. The default value means that they are unknown.
 #[derive(Debug, Default)]
@@ -65,6 +63,15 @@ impl LocalNetworks {
         let mut networks = self.all().clone();
         networks.retain(|_, network| network.parent.is_none());
         self.update_other_firewalls(devices(&networks)).await;
+
+        // A firewall that cannot be read is already among the problems.
+        let command = tokio::task::spawn_blocking(web_ports::command_to_open).await.ok().and_then(Result::ok).flatten();
+        *self.closed_web_ports.lock().expect("no thread panics while holding the lock") = command;
+    }
+
+    /// Returns the command that opens the ports 80 and 443, if a firewall of the host blocks them for all clients.
+    pub fn closed_web_ports(&self) -> Option<&'static str> {
+        *self.closed_web_ports.lock().expect("no thread panics while holding the lock")
     }
 
     async fn update_other_firewalls(&self, devices: BTreeSet<String>) {
@@ -116,5 +123,5 @@ fn udp_forwards(networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<Str
 /// Returns the host's network interfaces that connect it to containers: the bridges, and the
 /// interface of the overlay networks.
 fn devices(networks: &BTreeMap<String, LocalNetwork>) -> BTreeSet<String> {
-    networks.values().map(|network| network.device.clone()).chain([CLUSTER_DEVICE.to_owned()]).collect()
+    networks.values().map(|network| network.device.clone()).chain([MESH_DEVICE.to_owned()]).collect()
 }

@@ -20,6 +20,7 @@ mod published_port;
 mod records;
 mod removal;
 mod renumbering;
+mod repairs;
 mod ruleset;
 mod subnets;
 
@@ -27,6 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use std::time::SystemTime;
 use std::{fs, io};
 
 pub use cluster_ports::ClusterPorts;
@@ -42,6 +44,7 @@ pub use provider::{ConnectParams, NetworkProvider, ProvidedNetwork, ProviderFutu
 pub use published_port::PublishedPort;
 pub use records::load_networks;
 pub use removal::remove_all;
+pub use repairs::repair_interfaces;
 use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec, RouteMessageBuilder};
 use skep_errors::with_causes;
 use skep_helper_process::{HelperProgram, pin_network};
@@ -49,8 +52,8 @@ use skep_host_net::conntrack::keep_half_closed_connections;
 use skep_host_net::nfnetlink::Batch;
 use skep_host_net::nftables::{Family, delete_table};
 use skep_host_net::{
-    Ipv6Prefix, LOOPBACK_INDEX, Netlink, Netns, add_ipv6_address, allow_ipv6_in, forward_ipv6, has_ipv6,
-    ignore_already_exists, link_index,
+    Ipv6Prefix, LOOPBACK_INDEX, Netlink, Netns, add_ipv6_address, allow_ipv6_in, has_ipv6, ignore_already_exists,
+    link_index,
 };
 use skep_ip::{IpSubnet, SubnetUsage};
 use skep_name_server::NameServers;
@@ -61,7 +64,7 @@ use crate::endpoint::interface_name;
 use crate::firewall_updates::WrittenRules;
 use crate::forwarder::{PortProxy, host_port_problem};
 use crate::lease::{AddressLease, LeasedEndpoint, pick_address, pick_address_v6, pick_ports, taken_addresses};
-use crate::links::{create_bridge, create_veth};
+use crate::links::{create_bridge, create_veth, host_link};
 use crate::names::LinksByNetwork;
 use crate::ruleset::TABLE;
 
@@ -96,6 +99,10 @@ pub struct LocalNetworks {
     allowed_in_firewalls: Mutex<BTreeSet<String>>,
     /// The reasons why other firewalls on the host may drop the traffic of containers.
     firewall_problems: watch::Sender<Vec<String>>,
+    /// The command that opens the ports 80 and 443, if a firewall of the host blocks them.
+    closed_web_ports: Mutex<Option<&'static str>>,
+    /// The changes by other programs that the daemon has undone, each with the time of its last repair.
+    repairs: Mutex<BTreeMap<String, SystemTime>>,
     opens_firewalls: bool,
     /// The interface indexes of the bridges that were set up since the daemon's start, by network
     /// id.
@@ -139,6 +146,8 @@ impl LocalNetworks {
             leases: Mutex::default(),
             allowed_in_firewalls: Mutex::default(),
             firewall_problems: watch::Sender::default(),
+            closed_web_ports: Mutex::default(),
+            repairs: Mutex::default(),
             opens_firewalls: config.opens_firewalls,
             indexes: tokio::sync::Mutex::default(),
             rules: tokio::sync::Mutex::default(),
@@ -616,15 +625,7 @@ impl LocalNetworks {
             return Err(io::Error::other(conflict.with_remedy()));
         }
         let index = create_bridge(netlink.handle(), &network).await.map_err(io::Error::other)?;
-        for (path, value) in [
-            ("/proc/sys/net/ipv4/ip_forward".to_owned(), "1"),
-            (format!("/proc/sys/net/ipv4/conf/{}/route_localnet", network.device), "1"),
-        ] {
-            fs::write(&path, value).map_err(|error| io::Error::new(error.kind(), format!("{path}: {error}")))?;
-        }
-        if network.v6.is_some() {
-            forward_ipv6()?;
-        }
+        host_link(&network).ensure(netlink.handle()).await?;
         indexes.insert(id.to_owned(), index);
         drop(indexes);
         self.write_rules().await?;

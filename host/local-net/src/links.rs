@@ -5,13 +5,13 @@ use std::os::fd::AsRawFd as _;
 
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkMessage};
 use rtnetlink::{Handle, LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVeth};
-use skep_host_net::{
-    Ipv6Prefix, Netlink, Netns, add_ipv6_address, allow_ipv6, ignore_already_exists, link_address, link_index,
-};
+use skep_host_net::host_link::HostLink;
+use skep_host_net::{Netlink, Netns, link_address, link_index};
 
 use super::endpoint::interface_name;
 use super::{ContainerNetConfig, GATEWAY_MODE, GATEWAY_MODE_V6, GatewayMode, LocalNetwork, MacAddress};
 
+/// Creates the bridge of a network if it is missing, and returns its index. See [`host_link`] for the next step.
 pub(super) async fn create_bridge(handle: &Handle, network: &LocalNetwork) -> Result<u32, rtnetlink::Error> {
     let name = &network.device;
     // Without a fixed MAC address, a bridge uses the lowest one of its interfaces. Its address
@@ -25,22 +25,26 @@ pub(super) async fn create_bridge(handle: &Handle, network: &LocalNetwork) -> Re
         }
     };
     let index = link_index(handle, name).await.ok_or(rtnetlink::Error::RequestFailed)?;
-    if let Some(v4) = network.v4.as_ref().filter(|_| network.gateway_mode(GATEWAY_MODE) != GatewayMode::Isolated) {
-        let gateway = v4.gateway.into();
-        let prefix_len = v4.subnet.prefix_len();
-        ignore_already_exists(handle.address().add(index, gateway, prefix_len).execute().await)?;
+    if !host_link(network).addresses.iter().any(|(address, _)| address.is_ipv6()) {
+        disable_ipv6(name);
     }
-    match &network.v6 {
-        Some(v6) if network.gateway_mode(GATEWAY_MODE_V6) != GatewayMode::Isolated => {
-            allow_ipv6(name);
-            add_ipv6_address(handle, index, v6.gateway, Ipv6Prefix::WithRoute(v6.subnet.prefix_len())).await?;
-        }
-        Some(_) | None => disable_ipv6(name),
-    }
-    let up = LinkUnspec::new_with_index(index).address(address).up();
-    let up = network.mtu().into_iter().fold(up, LinkMessageBuilder::mtu).build();
-    handle.link().set(up).execute().await?;
+    let link = LinkUnspec::new_with_index(index).address(address);
+    handle.link().set(network.mtu().into_iter().fold(link, LinkMessageBuilder::mtu).build()).execute().await?;
     Ok(index)
+}
+
+/// Returns the desired state of a network's bridge.
+pub(super) fn host_link(network: &LocalNetwork) -> HostLink {
+    let has_gateway = |mode| network.gateway_mode(mode) != GatewayMode::Isolated;
+    let v4 = network.v4.as_ref().filter(|_| has_gateway(GATEWAY_MODE));
+    let v6 = network.v6.as_ref().filter(|_| has_gateway(GATEWAY_MODE_V6));
+    let v4 = v4.map(|v4| (v4.gateway.into(), v4.subnet.prefix_len()));
+    let v6 = v6.map(|v6| (v6.gateway.into(), v6.subnet.prefix_len()));
+    HostLink {
+        device: network.device.clone(),
+        addresses: v4.into_iter().chain(v6).collect(),
+        has_asymmetric_routes: false,
+    }
 }
 
 /// Disables IPv6 on a host interface. Otherwise, the host would accept router advertisements from
@@ -52,7 +56,7 @@ fn disable_ipv6(link: &str) {
 
 /// Configures a bridge port. `icc_disabled` prevents traffic to other ports with the same setting.
 /// `hairpin` allows packets to leave through the port on which they arrived.
-async fn configure_port(
+pub(super) async fn configure_port(
     handle: &Handle,
     link: &str,
     icc_disabled: bool,
@@ -62,9 +66,10 @@ async fn configure_port(
     handle.link().set_port(LinkBridgePort::new(index).isolated(icc_disabled).hairpin(hairpin).build()).execute().await
 }
 
-/// Returns the suffix of an interface's name on the host. The container's first interface has none.
-fn link_suffix(link: u32) -> String {
-    if link == 0 { String::new() } else { format!("-{link}") }
+/// Returns the name that a container's interface has on the host. That of the first interface has no number.
+pub(super) fn veth_name(container: &str, link: u32) -> String {
+    let suffix = if link == 0 { String::new() } else { format!("-{link}") };
+    format!("veth{}{suffix}", &container[..container.len().min(8)])
 }
 
 /// Creates the veth pair between a bridge and a container.
@@ -76,7 +81,7 @@ pub(super) async fn create_veth(
     link: u32,
     mac: MacAddress,
 ) -> io::Result<()> {
-    let host = format!("veth{}{}", &container.id[..container.id.len().min(8)], link_suffix(link));
+    let host = veth_name(container.id, link);
     let pair = veth_pair(&host, bridge, namespace, link, mac, network.mtu());
     let outside = Netlink::open()?;
     if let Some(index) = link_index(outside.handle(), &host).await {

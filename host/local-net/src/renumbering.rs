@@ -12,7 +12,7 @@ use skep_ip::Subnet;
 
 use crate::endpoint::interface_name;
 use crate::lease::{LeasedEndpoint, pick_address, taken_addresses};
-use crate::links::create_bridge;
+use crate::links::host_link;
 use crate::{HostRoutes, Ipv4Subnet, LocalNetwork, LocalNetworks, records};
 
 impl LocalNetworks {
@@ -44,7 +44,7 @@ impl LocalNetworks {
         let moved = LocalNetwork { v4: Some(Ipv4Subnet::new(subnet)), ..network.clone() };
         self.all().insert(moved.id.clone(), moved.clone());
         if bridge.is_some() {
-            create_bridge(netlink.handle(), &moved).await.map_err(io::Error::other)?;
+            host_link(&moved).ensure(netlink.handle()).await?;
         }
         records::save(&self.dir, &moved)?;
         Ok(bridge.is_some())

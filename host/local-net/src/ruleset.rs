@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 
+use skep_host_net::host_link::MESH_DEVICE;
 use skep_host_net::nftables::{self, DnatTarget, Expression, Field, Hook, HookPoint, ICMP, ICMPV6, Rule, Table, Value};
 use skep_host_net::{allowed_clients, has_ipv6, metadata};
 
@@ -59,18 +60,17 @@ pub(super) fn ruleset(networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeM
     let subnets: Vec<_> = networks.values().filter_map(|network| Some((network, subnet_of(network)?))).collect();
     let mut table = table(FamilyConfig::v4(), networks, &subnets, published(networks, leases));
     restrict_clients(&mut table, leases);
-    // This network has no IPv6.
-    if let Some(confined) = networks.get(CONFINED_NETWORK) {
-        metadata::add_chain(&mut table);
-        for (name, point) in [("confined_input", HookPoint::Input), ("confined_forward", HookPoint::Forward)] {
-            table.hook(
-                name,
-                Hook::filter(point, 0),
-                vec![vec![from(&confined.device), Expression::Jump(metadata::CHAIN)]],
-            );
-        }
-    }
+    confine(&mut table, networks);
     table
+}
+
+/// Keeps the containers of [`CONFINED_NETWORK`] away from metadata services.
+fn confine(table: &mut Table, networks: &BTreeMap<String, LocalNetwork>) {
+    let Some(confined) = networks.get(CONFINED_NETWORK) else { return };
+    metadata::add_chain(table);
+    for (name, point) in [("confined_input", HookPoint::Input), ("confined_forward", HookPoint::Forward)] {
+        table.hook(name, Hook::filter(point, 0), vec![vec![from(&confined.device), Expression::Jump(metadata::CHAIN)]]);
+    }
 }
 
 fn restricted_ports(leases: &BTreeMap<String, AddressLease>) -> impl Iterator<Item = &PublishedPort> {
@@ -85,9 +85,6 @@ fn restrict_clients(table: &mut Table, leases: &BTreeMap<String, AddressLease>) 
         allowed_clients::restrict(table, port.host_ip, port.protocol.number(), port.host_port, &port.allowed_clients);
     }
 }
-
-/// The device through which containers in the swarm's networks reach the host.
-const SWARM_DEVICE: &str = "skep-mesh";
 
 fn from(device: &str) -> Expression {
     Expression::Is(Field::InputDevice, device.into())
@@ -126,7 +123,7 @@ fn table(
         rules.direct.push(vec![Expression::Is(Field::Source, loopback.clone()), not_from("lo"), Drop]);
     }
     let external_devices = networks.values().filter(|network| !network.internal).map(|network| network.device.as_str());
-    let external_devices: Vec<Value> = external_devices.chain([SWARM_DEVICE]).map(Value::from).collect();
+    let external_devices: Vec<Value> = external_devices.chain([MESH_DEVICE]).map(Value::from).collect();
     for (network, (subnet, gateway)) in subnets {
         let mode = network.gateway_mode(mode);
         rules.add_access(network, mode, subnet, *gateway, &external_devices);
@@ -323,6 +320,7 @@ pub(super) fn ruleset_v6(
     let is_needed = !subnets.is_empty() || (restricted_ports(leases).next().is_some() && has_ipv6());
     let mut table = is_needed.then(|| table(family_v6(), networks, &subnets, published_v6(networks, leases)))?;
     restrict_clients(&mut table, leases);
+    confine(&mut table, networks);
     Some(table)
 }
 

@@ -57,7 +57,8 @@ impl Filter {
     /// Returns the numbers of the matching lines, from 0. Each line of `text` ends with a line break.
     pub(crate) fn find(&self, text: &[u8]) -> Vec<usize> {
         let is_empty = self.patterns.is_empty() && self.conditions.is_empty();
-        let text = &*if is_empty { Cow::Borrowed(text) } else { without_colours(text) };
+        let plain = if is_empty { Cow::Borrowed(text) } else { without_colours(text) };
+        let text = &*if is_empty { Cow::Borrowed(text) } else { as_utf8(&plain) };
         let mut found = Vec::new();
         // The start and the number of the last line that was checked. Lines are only counted up to a candidate.
         let (mut counted, mut number) = (0, 0);
@@ -85,6 +86,19 @@ impl Filter {
         self.patterns.iter().all(|pattern| pattern.is_match(line))
             && self.conditions.iter().all(|condition| condition.is_true(line))
     }
+}
+
+/// Reads each byte that is not valid UTF-8 as a character of Latin-1 (ISO 8859-1). Not even `.` would match such a byte.
+fn as_utf8(text: &[u8]) -> Cow<'_, [u8]> {
+    if str::from_utf8(text).is_ok() {
+        return Cow::Borrowed(text);
+    }
+    let mut converted = String::with_capacity(text.len());
+    for chunk in text.utf8_chunks() {
+        converted.push_str(chunk.valid());
+        converted.extend(chunk.invalid().iter().copied().map(char::from));
+    }
+    Cow::Owned(converted.into_bytes())
 }
 
 /// Removes colour codes and other control sequences for terminals (ECMA-48, section 5.4).
@@ -152,5 +166,18 @@ fn lookup<'a>(mut object: &'a [u8], mut key: &str) -> Option<&'a RawValue> {
         let (outer, inner) = key.split_once('.')?;
         object = fields.get(outer)?.get().as_bytes();
         key = inner;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patterns_match_lines_in_latin_1() {
+        let text = b"ok\nlogin of M\xfcller failed\nlogin of M\xc3\xbcller failed\n";
+        for pattern in ["login.*failed", "M\u{fc}ller", r"M\w+ failed"] {
+            assert_eq!(Filter::new(&[pattern.to_owned()], &[]).unwrap().find(text), [1, 2], "{pattern}");
+        }
     }
 }

@@ -20,6 +20,17 @@ pub fn mounts_below(dirs: &[&Path]) -> io::Result<Vec<PathBuf>> {
     Ok(mount_points(&read_mountinfo()?).filter(is_below).collect())
 }
 
+/// Returns the type of the file system that has `path`, such as `ext4`.
+#[must_use]
+pub fn file_system_type(path: &Path) -> Option<String> {
+    let path = path.canonicalize().ok()?;
+    let mountinfo = read_mountinfo().ok()?;
+    // Of several mounts at the longest path, the last one is on top.
+    let mounts = mount_points(&mountinfo).zip(mountinfo.lines()).filter(|(point, _)| path.starts_with(point));
+    let (_, line) = mounts.max_by_key(|(point, _)| point.as_os_str().len())?;
+    line.split_once(" - ")?.1.split(' ').next().map(str::to_owned)
+}
+
 fn read_mountinfo() -> io::Result<String> {
     crate::disk::read_lossy("/proc/self/mountinfo")
 }

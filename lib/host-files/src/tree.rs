@@ -91,7 +91,8 @@ pub fn copy_changed_attributes(from: &Path, to: &Path, meta: &Metadata, changes:
     }
     for name in xattr::list(from).into_iter().flatten() {
         let text = name.to_string_lossy();
-        if OVERLAY_PREFIXES.iter().any(|prefix| text.starts_with(prefix)) {
+        // The host's policy chooses the SELinux label of a new file.
+        if OVERLAY_PREFIXES.iter().any(|prefix| text.starts_with(prefix)) || text == "security.selinux" {
             continue;
         }
         if let Ok(Some(value)) = xattr::get(from, &name)

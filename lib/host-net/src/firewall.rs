@@ -33,7 +33,7 @@ const COMMENT: &str = "skep";
 const INET: u8 = 1;
 const IPV4: u8 = 2;
 const IPV6: u8 = 10;
-const FIREWALLD: &str = "firewalld";
+pub(crate) const FIREWALLD: &str = "firewalld";
 const TRUSTED_ZONE: &str = "trusted";
 
 /// Allows forwarded traffic of `devices` in all firewalls of the calling thread's namespace.
@@ -85,7 +85,7 @@ pub fn remove_rules() -> io::Result<()> {
 }
 
 /// Returns the chains of other programs that filter forwarded packets.
-fn foreign_chains(filter: &PacketFilter) -> io::Result<Vec<BaseChain>> {
+pub(crate) fn foreign_chains(filter: &PacketFilter) -> io::Result<Vec<BaseChain>> {
     let mut chains = nftables::base_chains(filter)?;
     chains.retain(|chain| {
         let Hook { kind, point, .. } = chain.hook;
@@ -96,7 +96,7 @@ fn foreign_chains(filter: &PacketFilter) -> io::Result<Vec<BaseChain>> {
 }
 
 /// Returns the programs that manage the host's iptables rules, if it has any.
-fn iptables_programs(chains: &[BaseChain]) -> BTreeSet<&'static str> {
+pub(crate) fn iptables_programs(chains: &[BaseChain]) -> BTreeSet<&'static str> {
     let by_nftables = chains.iter().filter(|chain| belongs_to_iptables(chain));
     let mut programs: BTreeSet<_> =
         by_nftables.map(|chain| if chain.family == IPV4 { "iptables-nft" } else { "ip6tables-nft" }).collect();
@@ -199,7 +199,7 @@ fn changes<'a>(
     (!is_current).then(|| (own.iter().map(|rule| rule.handle).collect(), wanted))
 }
 
-fn run(program: &str, args: &[&str]) -> io::Result<String> {
+pub(crate) fn run(program: &str, args: &[&str]) -> io::Result<String> {
     let output = Command::new(program).args(args).stdin(Stdio::null()).output();
     let output = output.map_err(|error| io::Error::new(error.kind(), format!("cannot run {program}: {error}")))?;
     if output.status.success() {

@@ -17,6 +17,18 @@ pub fn has_ipv6() -> bool {
     Path::new(SETTINGS).exists()
 }
 
+/// Returns whether the calling thread's namespace has a default route for IPv6, but none for IPv4.
+#[must_use]
+pub fn is_ipv6_only() -> bool {
+    let read = |name| fs::read_to_string(format!("/proc/thread-self/net/{name}")).unwrap_or_default();
+    // The columns of `route` are the interface, the destination, five others and the mask.
+    let is_default_v4 = |line: &str| line.split_whitespace().nth(7) == Some("00000000");
+    // Those of `ipv6_route` begin with the destination and its prefix length, and end with the interface. The kernel's own
+    // default route leads to `lo`, and rejects all packets.
+    let is_default_v6 = |line: &str| line.split_whitespace().nth(1) == Some("00") && !line.ends_with(" lo");
+    !read("route").lines().any(is_default_v4) && read("ipv6_route").lines().any(is_default_v6)
+}
+
 /// Enables IPv6 on an interface in the calling thread's namespace. Router advertisements are
 /// ignored, and duplicate address detection is off, because Skep assigns all addresses.
 pub fn allow_ipv6(link: &str) {

@@ -3,6 +3,7 @@
 
 use skep_ip::address_rules::METADATA;
 
+use crate::host_link::MESH_HOST_ADDRESS;
 use crate::nftables::{Expression, Family, Field, TCP, Table, UDP, Value};
 
 /// The name of the chain. Callers choose the packets that jump to it.
@@ -15,6 +16,11 @@ pub fn add_chain(table: &mut Table) {
 
     // Published ports lead to a link-local address of the routing mesh, and their clients come from one.
     let mut rules = vec![vec![IsReply, Return], vec![IsTranslated, Return]];
+
+    // `host.docker.internal` is link-local, too. It is one more address of the node.
+    if table.family == Family::V4 {
+        rules.push(vec![Is(Field::Destination, Value::Address(MESH_HOST_ADDRESS.into())), Return]);
+    }
 
     // On Google Cloud and Azure, the metadata service is also the DNS server.
     for protocol in [UDP, TCP] {

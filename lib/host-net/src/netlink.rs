@@ -64,7 +64,7 @@ pub async fn link_address(handle: &Handle, name: &str) -> Option<Vec<u8>> {
     link(handle, name).await?.attributes.into_iter().find_map(address)
 }
 
-async fn link(handle: &Handle, name: &str) -> Option<LinkMessage> {
+pub(crate) async fn link(handle: &Handle, name: &str) -> Option<LinkMessage> {
     handle.link().get().match_name(name.to_owned()).execute().try_next().await.ok()?
 }
 

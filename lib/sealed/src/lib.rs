@@ -67,11 +67,17 @@ impl SealingKey {
     /// Replaces each sealed value in a text. If the text is one sealed value and a line break, as in a file,
     /// returns only the value.
     pub fn open_all(&self, text: &[u8]) -> Result<Vec<u8>, OpenError> {
-        self.open_all_with(None, text)
+        self.open_all_with(None, text, |value| value)
     }
 
     /// Like [`open_all`](Self::open_all), for a text in which some values may have the key from before a rotation.
-    pub fn open_all_with(&self, previous: Option<&Self>, text: &[u8]) -> Result<Vec<u8>, OpenError> {
+    /// `quote` turns each value into the syntax of the text.
+    pub fn open_all_with(
+        &self,
+        previous: Option<&Self>,
+        text: &[u8],
+        quote: fn(Vec<u8>) -> Vec<u8>,
+    ) -> Result<Vec<u8>, OpenError> {
         if has_old_format(text) {
             return Err(OpenError::OldFormat);
         }
@@ -85,7 +91,7 @@ impl SealingKey {
             let encoded = &rest[start + START.len()..];
             let end = encoded.iter().position(|&byte| byte == b']').ok_or(OpenError::Damaged)?;
             let key = previous.filter(|key| encoded.starts_with(key.id().as_bytes())).unwrap_or(self);
-            opened.extend(key.open(&encoded[..end])?);
+            opened.extend(quote(key.open(&encoded[..end])?));
 
             rest = &encoded[end + 1..];
             if is_first_word && rest.trim_ascii().is_empty() {

@@ -27,6 +27,7 @@ pub(crate) mod dry_run;
 pub mod failing_requests;
 pub mod git;
 mod host_files;
+pub mod image_check;
 mod predecessors;
 pub(crate) mod preview_deployment;
 pub mod previews;

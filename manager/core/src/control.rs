@@ -32,6 +32,7 @@ use crate::applications::adoptions::{self, AdoptionRequest};
 use crate::applications::backup_tests::{self, TestCommand};
 use crate::applications::failing_requests::{self, RequestSample};
 use crate::applications::git::{self, GitCommand, GitReport};
+use crate::applications::image_check;
 use crate::applications::preview_deployment::check_service;
 use crate::applications::previews::{self, PreviewCommand};
 use crate::applications::{
@@ -321,6 +322,9 @@ pub enum Command {
         key: SecretBytes,
     },
     DeletePreviousSealingKey,
+    ReportImageCheck {
+        result: image_check::CheckResult,
+    },
     /// Without an application, the command is for the logins of the whole cluster.
     RegistryLogin {
         application: Option<String>,
@@ -382,6 +386,7 @@ impl Command {
             | Self::Autoscale { .. }
             | Self::EndLogHandover { .. }
             | Self::ReportTraffic { .. }
+            | Self::ReportImageCheck { .. }
             | Self::ReportRequests { .. }
             | Self::UpdateBuildSettings { .. }
             | Self::AddSealingKey { .. }
@@ -718,6 +723,7 @@ fn fill(
         Command::Autoscale { loads } => Ok(autoscaling::scale(tables, tx, &loads)),
         Command::EndLogHandover { id, error } => Ok(node::end_log_handover(tables, tx, id, error)),
         Command::ReportTraffic { routes } => Ok(route_errors::observe(tables, tx, &routes)),
+        Command::ReportImageCheck { result } => Ok(image_check::record(tables, tx, result, now)),
         Command::ReportRequests { samples } => Ok(failing_requests::observe(tables, tx, &samples)),
         Command::UpdateBuildSettings { settings } => builds::update_settings(tables, tx, settings),
         Command::AddSealingKey { key } => Ok(cluster::add_sealing_key(tables, tx, key)),

@@ -213,11 +213,10 @@ fn devices(config: &HostConfig) -> Vec<DeviceMapping> {
         });
     }
     for request in &config.device_requests {
-        let mut ids = request.device_ids.clone();
-        ids.extend((0..request.count).map(|number| number.to_string()));
-        ids.extend(ids.is_empty().then(|| "all".to_owned()));
-        let name = |id| if request.driver == "cdi" { id } else { format!("nvidia.com/gpu={id}") };
-        devices.extend(ids.into_iter().map(|id| DeviceMapping { path_on_host: name(id), ..DeviceMapping::default() }));
+        // Docker has no other drivers for devices.
+        let names = skep_model::device::requested_names(&request.driver, request.count, &request.device_ids);
+        let names = names.unwrap_or_default().into_iter();
+        devices.extend(names.map(|path_on_host| DeviceMapping { path_on_host, ..DeviceMapping::default() }));
     }
     devices
 }

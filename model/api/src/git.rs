@@ -112,4 +112,6 @@ pub struct RetryRequest {
     /// The risks of the main branch's latest commit that the user accepts, each as `KIND:SUBJECT`. It must have failed before.
     #[cfg_attr(feature = "schema", schemars(with = "Vec<String>"))]
     pub accept: std::collections::BTreeSet<skep_model::risk::RiskId>,
+    /// Whether the main branch gets the latest images and base images.
+    pub refresh: bool,
 }

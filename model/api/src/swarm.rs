@@ -49,6 +49,9 @@ pub struct Orchestration {
     /// The share of a disk, in percent, that logs may use. Not part of Docker's API.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log_disk_share: Option<u8>,
+    /// Time between two checks for newer images. Not part of Docker's API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub image_check_interval: Option<Nanos>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,6 +127,7 @@ impl From<&ClusterSpec> for SwarmSpec {
                 manager_down_delay: spec.orchestration.manager_down_delay,
                 log_retention: spec.orchestration.log_retention,
                 log_disk_share: spec.orchestration.log_disk_share,
+                image_check_interval: spec.orchestration.image_check_interval,
             },
             raft: Raft {
                 snapshot_interval: Some(raft.snapshot_interval),
@@ -171,6 +175,7 @@ impl SwarmSpec {
         spec.orchestration.manager_down_delay = self.orchestration.manager_down_delay;
         spec.orchestration.log_retention = self.orchestration.log_retention;
         spec.orchestration.log_disk_share = self.orchestration.log_disk_share;
+        spec.orchestration.image_check_interval = self.orchestration.image_check_interval;
         spec.orchestration.cleanup_threshold = self.orchestration.cleanup_threshold.or(before_threshold);
         set(&mut spec.raft.snapshot_interval, self.raft.snapshot_interval);
         set(&mut spec.raft.keep_old_snapshots, self.raft.keep_old_snapshots);

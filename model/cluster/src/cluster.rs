@@ -56,9 +56,15 @@ pub struct OrchestrationConfig {
     #[added]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log_disk_share: Option<u8>,
+    /// Time between two checks for newer images in the registries. Zero turns them off. Not part of Docker's API.
+    #[added]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub image_check_interval: Option<Nanos>,
 }
 
 impl OrchestrationConfig {
+    /// Default of `image_check_interval`.
+    pub const IMAGE_CHECK_INTERVAL: Nanos = Nanos::from_secs(24 * 3600);
     /// Default of `node_down_delay`.
     pub const NODE_DOWN_DELAY: Nanos = Nanos::from_secs(10);
     /// Default of `cleanup_threshold`.
@@ -81,6 +87,7 @@ impl Default for OrchestrationConfig {
             manager_down_delay: None,
             log_retention: None,
             log_disk_share: None,
+            image_check_interval: None,
         }
     }
 }
@@ -208,8 +215,12 @@ impl ClusterSpec {
         if let Some(percent) = self.orchestration.cleanup_threshold.filter(|percent| !(1..=100).contains(percent)) {
             return Err(ClusterSpecError::CleanupThreshold(percent));
         }
-        let OrchestrationConfig { auto_rebalance, manager_down_delay, .. } = self.orchestration;
-        for (delay, name) in [(auto_rebalance, "rebalancing"), (manager_down_delay, "replacing a manager")] {
+        let OrchestrationConfig { auto_rebalance, manager_down_delay, image_check_interval, .. } = self.orchestration;
+        for (delay, name) in [
+            (auto_rebalance, "rebalancing"),
+            (manager_down_delay, "replacing a manager"),
+            (image_check_interval, "checking images"),
+        ] {
             if delay.is_some_and(|delay| delay.0 < 0) {
                 return Err(ClusterSpecError::NegativeDelay(name));
             }
@@ -296,6 +307,8 @@ pub struct Cluster {
     /// The managers whose state is in doubt, by their Raft IDs. May still contain former managers.
     #[added]
     pub state_differences: BTreeMap<u64, crate::agreement::StateDifference>,
+    #[added]
+    pub image_check: crate::image_check::ImageCheck,
 }
 
 /// A join token that expires, and that may be limited to one node.
@@ -365,6 +378,7 @@ pub mod testing {
             previous_sealing_key: None,
             failing_loops: [].into(),
             state_differences: [].into(),
+            image_check: Default::default(),
             registry_logins: Vec::new(),
             version: ClusterVersion::LATEST,
         }

@@ -86,6 +86,14 @@ pub struct ContainerSpec {
     pub devices: Vec<DeviceMapping>,
 }
 
+impl ContainerSpec {
+    /// Returns the CDI names among the devices. See [`crate::device`].
+    #[must_use]
+    pub fn cdi_names(&self) -> Vec<&str> {
+        self.devices.iter().map(|device| device.path_on_host.as_str()).filter(|path| !path.starts_with('/')).collect()
+    }
+}
+
 /// A device of the node that a container can use.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

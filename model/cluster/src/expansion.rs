@@ -139,7 +139,7 @@ impl ContainerSpec {
         for text in self.templates_mut() {
             // A valid template may have actions without a field, such as `{{end}}`.
             if !actions(text).any(names_context) || render(text, &context.0).is_err() {
-                let escape = |action| if names_context(action) { "{{" } else { r#"{{"{{"}}"# };
+                let escape = |action| if names_context(action) { "{{" } else { ESCAPED_BRACES };
                 let before = text.split("{{").take(1);
                 *text = before.chain(actions(text).flat_map(|action| [escape(action), action])).collect();
             }
@@ -157,6 +157,15 @@ impl ContainerSpec {
         });
         self.env.iter_mut().chain([&mut self.hostname]).chain(mounts).filter(|text| is_template(text))
     }
+}
+
+/// The action that prints `{{`.
+const ESCAPED_BRACES: &str = r#"{{"{{"}}"#;
+
+/// Returns a template that prints `text`.
+#[must_use]
+pub fn escape(text: &str) -> String {
+    text.replace("{{", ESCAPED_BRACES)
 }
 
 /// Returns the text after each `{{`, up to the next one.

@@ -45,5 +45,6 @@ pub fn task(id: u8, node: u128, network: u128) -> Task {
         is_one_off: false,
         follows_compose: false,
         keeps_starting: false,
+        devices: Vec::new(),
     }
 }

@@ -99,6 +99,9 @@ pub struct GitBranch {
     /// The risks that the user has accepted for that commit.
     #[added]
     pub accepted_risks: std::collections::BTreeSet<crate::risk::RiskId>,
+    /// The hash of the commit that a user wants to deploy with the latest images.
+    #[added]
+    pub refreshed: Option<String>,
 }
 
 /// One attempt to deploy a commit.

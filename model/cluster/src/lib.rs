@@ -12,6 +12,7 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 pub mod condition;
 pub mod id;
+pub mod image_check;
 pub mod name;
 pub mod version;
 
@@ -33,6 +34,7 @@ pub mod config;
 pub mod constraint;
 pub mod container;
 pub mod csi_volume;
+pub mod device;
 pub mod dns;
 pub mod entry_points;
 pub mod expansion;

@@ -198,6 +198,14 @@ pub struct NodeDescription {
     #[serde(skip)]
     #[added]
     pub paused_tasks: BTreeSet<TaskId>,
+    /// The CDI names of the node's devices, such as `nvidia.com/gpu=0`.
+    #[serde(skip)]
+    #[added]
+    pub devices: Vec<String>,
+    /// The command that opens the ports 80 and 443, if a firewall of the host blocks them for all clients.
+    #[serde(skip)]
+    #[added]
+    pub closed_web_ports: Option<String>,
 }
 
 /// The usage of a file system, as `df` shows it. Both sizes are zero if it is unknown.

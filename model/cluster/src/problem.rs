@@ -138,6 +138,10 @@ pub enum ProblemKind {
     RefusedHost(String),
     /// The managers have different copies of the cluster's state.
     Disagreement,
+    /// A firewall of the node blocks the ports of routes.
+    Firewall,
+    /// The weekly summary of the images that have a newer version.
+    OutdatedImages,
 }
 
 impl ProblemKey {

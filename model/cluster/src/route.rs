@@ -233,6 +233,12 @@ impl FromStr for Route {
 }
 
 impl Route {
+    /// Returns whether the route's name always means the client's own machine (RFC 6761, section 6.3).
+    #[must_use]
+    pub fn is_for_localhost(&self) -> bool {
+        self.host == "localhost" || self.host.ends_with(".localhost")
+    }
+
     /// Returns whether the service with this name decides about the route's requests.
     #[must_use]
     pub fn is_authenticated_by(&self, service: &str) -> bool {

@@ -638,6 +638,14 @@ impl ServiceSpec {
         self.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports)
     }
 
+    /// Returns whether the service has a fixed address and only one replica, whose task then gets that address.
+    #[must_use]
+    pub fn gives_address_to_task(&self) -> bool {
+        self.mode == ServiceMode::Replicated { replicas: 1 }
+            && self.autoscale.is_none()
+            && self.task_template.has_fixed_address()
+    }
+
     /// Returns the virtual IP that the user requested in a network.
     #[must_use]
     pub fn address_in(&self, network: NetworkId) -> Option<std::net::Ipv4Addr> {

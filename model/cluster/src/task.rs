@@ -256,6 +256,12 @@ pub struct TaskSpec {
 }
 
 impl TaskSpec {
+    /// Returns whether the user has chosen an address in one of the networks. See [`ADDRESS_OPTION`].
+    #[must_use]
+    pub fn has_fixed_address(&self) -> bool {
+        self.networks.iter().any(|network| network.driver_opts.contains_key(ADDRESS_OPTION))
+    }
+
     /// Returns whether a task can write to files that outlast it.
     #[must_use]
     pub fn keeps_data(&self) -> bool {
@@ -299,8 +305,8 @@ pub struct NetworkAttachmentConfig {
     pub driver_opts: BTreeMap<String, String>,
 }
 
-/// The driver option with the requested virtual IP of a service. Docker's API has no other field
-/// for it.
+/// The driver option with the requested address of a service: that of its only replica, or else its virtual IP. Docker's API has
+/// no other field for it.
 pub const ADDRESS_OPTION: &str = "ip";
 
 /// The prefix of a network target that names a service.
@@ -536,6 +542,10 @@ pub struct Task {
     #[added]
     #[serde(skip)]
     pub keeps_starting: bool,
+    /// The CDI devices that the task has got on its node. See [`crate::device::choose`].
+    #[added]
+    #[serde(skip)]
+    pub devices: Vec<String>,
     /// Whether overlay networks keep the task away from metadata services, even if it is not confined.
     #[added]
     #[serde(skip)]

@@ -78,7 +78,7 @@ pub struct Work {
 #[derive(Clone, Debug, PartialEq, Extensible)]
 pub enum Action {
     Send {
-        to: NodeId,
+        to: Peer,
         copies: Vec<CopyId>,
         consistency: Consistency,
         /// The limit in bytes per second. Zero: none. It does not apply while writers are frozen.
@@ -105,7 +105,7 @@ pub enum Action {
     /// Fills each copy with the files of a snapshot, and writes them to disk.
     Restore { repository: Repository, copies: Vec<(CopyId, String)> },
     /// Lets another node use a repository in a directory of this one, or in S3.
-    ServeRepository { place: Place, client: NodeId, access: Access, expected: Option<ExpectedBackups> },
+    ServeRepository { place: Place, client: Peer, access: Access, expected: Option<ExpectedBackups> },
     /// Opens a repository with the user's key, or creates it if the place is empty. The result has
     /// its master key and all its backups. Only for managers, like the remaining actions.
     OpenRepository {

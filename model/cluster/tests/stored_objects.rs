@@ -72,6 +72,7 @@ fn cluster() -> Cluster {
         previous_sealing_key: None,
         failing_loops: [].into(),
         state_differences: [].into(),
+        image_check: Default::default(),
         registry_logins: Vec::new(),
         version: skep_model::ClusterVersion(1),
     }
@@ -114,6 +115,8 @@ fn node() -> Node {
             is_shutting_down: false,
             has_docker: false,
             answering_down_nodes: BTreeSet::new(),
+            devices: Vec::new(),
+            closed_web_ports: None,
             paused_tasks: BTreeSet::new(),
             boot: None,
             needs_reboot: false,
@@ -219,6 +222,7 @@ fn task() -> Task {
         is_one_off: false,
         follows_compose: false,
         keeps_starting: false,
+        devices: Vec::new(),
     }
 }
 

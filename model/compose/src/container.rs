@@ -68,7 +68,7 @@ pub(crate) fn read(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> 
                 container.devices.extend(reserved_devices(&request)?);
             }
         } else {
-            container.devices.extend(gpus(&field, &field.text()?, Vec::new())?);
+            container.devices.extend(gpus(&field, "", &field.text()?, &[])?);
         }
     }
     if let Some(size_bytes) = keys.bytes("shm_size")?.filter(|size| !size.is_zero()) {

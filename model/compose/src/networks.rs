@@ -108,8 +108,7 @@ fn attachment(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>) -> a
         let mut keys = field.keys()?;
         aliases = keys.texts("aliases")?;
         driver_opts = keys.labels("driver_opts")?;
-        // `ipv4_address` sets the service's virtual IP. Task addresses are always allocated
-        // automatically.
+        // A single replica gets this address. For several replicas, it is the service's virtual IP.
         driver_opts.extend(keys.text("ipv4_address")?.map(|address| (ADDRESS_OPTION.to_owned(), address)));
         if let Some(fixed) = keys.take("ipv6_address") {
             scope.warn(&fixed, "has no effect: the IPv6 address of a service is derived from its IPv4 address");

@@ -196,33 +196,20 @@ pub(crate) fn reserved_devices(field: &YamlField<'_>) -> anyhow::Result<Vec<Devi
     keys.ignore("capabilities");
     keys.ignore("options");
     keys.finish()?;
-    if driver.as_deref() == Some("cdi") {
-        return Ok(ids
-            .into_iter()
-            .map(|path_on_host| DeviceMapping { path_on_host, ..DeviceMapping::default() })
-            .collect());
-    }
-    if driver.as_deref().is_some_and(|driver| driver != "nvidia") {
-        return Err(field.error_here("only the driver nvidia is supported: use devices for other hardware"));
-    }
-    gpus(field, count.as_deref().unwrap_or("all"), ids)
+    gpus(field, driver.as_deref().unwrap_or_default(), count.as_deref().unwrap_or("all"), &ids)
 }
 
-/// Returns the CDI devices for the GPUs with these `ids`, or else for the first `count` GPUs.
-/// `count` may be `all`.
-pub(crate) fn gpus(field: &YamlField<'_>, count: &str, ids: Vec<String>) -> anyhow::Result<Vec<DeviceMapping>> {
-    let names = match (ids.is_empty(), count) {
-        (false, _) => ids,
-        (true, "all" | "-1") => vec!["all".to_owned()],
-        (true, count) => {
-            let count: u32 = count
-                .parse()
-                .map_err(|_| field.error_here(format_args!("invalid number of GPUs {count:?}: use all or a number")))?;
-            (0..count).map(|number| number.to_string()).collect()
-        }
-    };
-    let device = |name| DeviceMapping { path_on_host: format!("nvidia.com/gpu={name}"), ..DeviceMapping::default() };
-    Ok(names.into_iter().map(device).collect())
+/// Returns the CDI devices for the GPUs with these `ids`, or else for any `count` GPUs. `count` may be `all`.
+pub(crate) fn gpus(
+    field: &YamlField<'_>,
+    driver: &str,
+    count: &str,
+    ids: &[String],
+) -> anyhow::Result<Vec<DeviceMapping>> {
+    let invalid = |_| field.error_here(format_args!("invalid number of GPUs {count:?}: use all or a number"));
+    let count = if count == "all" { -1 } else { count.parse().map_err(invalid)? };
+    let names = skep_model::device::requested_names(driver, count, ids).map_err(|error| field.error_here(error))?;
+    Ok(names.into_iter().map(|path_on_host| DeviceMapping { path_on_host, ..DeviceMapping::default() }).collect())
 }
 
 fn restart_policy(field: &YamlField<'_>) -> anyhow::Result<RestartPolicy> {

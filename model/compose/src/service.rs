@@ -97,6 +97,8 @@ pub enum PullPolicy {
     Missing,
     Never,
     Build,
+    /// Gets the latest image, or builds on the latest bases. Only `skep up --refresh` sets it.
+    Refresh,
 }
 
 impl ComposeService {

@@ -139,9 +139,9 @@ fn single_host_compose_keys_are_converted() {
         {"PathOnHost": "/dev/a", "PathInContainer": "/dev/b", "CgroupPermissions": "r"}, {"PathOnHost": "/dev/c"}]),
     );
     check("gpus: all", "/ContainerSpec/Devices", &json!([{"PathOnHost": "nvidia.com/gpu=all"}]));
-    check("gpus: [{driver: nvidia, count: 1}]", "/ContainerSpec/Devices", &json!([{"PathOnHost": "nvidia.com/gpu=0"}]));
+    check("gpus: [{driver: nvidia, count: 1}]", "/ContainerSpec/Devices", &json!([{"PathOnHost": "nvidia.com/gpu=*"}]));
     let devices = "deploy: {resources: {reservations: {devices: [{driver: nvidia, count: 2, capabilities: [gpu]}]}}}";
-    check(devices, "/ContainerSpec/Devices/1/PathOnHost", &json!("nvidia.com/gpu=1"));
+    check(devices, "/ContainerSpec/Devices/1/PathOnHost", &json!("nvidia.com/gpu=*"));
     check(
         "security_opt: ['no-new-privileges:true', seccomp=unconfined]",
         "/ContainerSpec/Privileges",

@@ -3,8 +3,8 @@
 use std::net::Ipv4Addr;
 
 use skep_model::container::MountKind;
-use skep_model::node::NodeRemoval;
 use skep_model::managed_volume::CopyState;
+use skep_model::node::NodeRemoval;
 use skep_model::object::Record;
 use skep_model::{
     Application, CsiVolume, ManagedVolume, Network, NetworkAttachment, NetworkId, Node, NodeId, NodeRole, Owner,

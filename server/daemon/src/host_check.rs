@@ -44,7 +44,7 @@ pub struct Finding {
 /// Must run as root: other users may not see whether a port or kernel feature is available.
 pub async fn check_host(roots: &Roots) -> Vec<Finding> {
     let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    vec![
+    let mut findings = vec![
         check_kernel(kernel.trim()),
         check_cgroups(),
         check_links().await,
@@ -68,7 +68,16 @@ pub async fn check_host(roots: &Roots) -> Vec<Finding> {
         },
         check_disk(&roots.data),
         check_settings(),
-    ]
+    ];
+    if skep_engine::has_selinux() {
+        let text = "Skep works with SELinux, but gives containers no labels, so SELinux does not confine them";
+        findings.push(finding("SELinux", Severity::Warning, text));
+    }
+    if let Ok(Some(command)) = skep_host_net::web_ports::command_to_open() {
+        let text = format!("the ports 80 and 443 are blocked: if this host serves routes, run '{command}'");
+        findings.push(finding("firewall", Severity::Warning, text));
+    }
+    findings
 }
 
 fn finding(subject: &'static str, severity: Severity, text: impl Into<String>) -> Finding {

@@ -88,5 +88,6 @@ async fn run_as_leader(
     tasks.spawn(archive::handover::run(daemon.clone(), manager.clone(), slow("the logs of leaving nodes")));
     tasks.spawn(cleanup::run(daemon.clone(), manager.clone(), slow("full disks")));
     tasks.spawn(cleanup::ended::run(daemon.clone(), manager.clone(), images.clone(), slow("old images")));
+    tasks.spawn(skep_upkeep::image_check::run(daemon.clone(), manager.clone(), slow("the check for newer images")));
     std::future::pending().await
 }

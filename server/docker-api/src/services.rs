@@ -125,7 +125,7 @@ pub fn check_ports(state: &State, spec: &ServiceSpec, before: &[&ServiceSpec]) -
                 "port {number}/udp is used by the cluster: choose another published port"
             )));
         }
-        check_published(port.protocol, port.published_port).map_err(ApiError::conflict)?;
+        check_published(port.protocol, port.host_ip, port.published_port).map_err(ApiError::conflict)?;
     }
     Ok(())
 }
@@ -371,12 +371,12 @@ pub(super) async fn logs(
 
 /// Returns an error if another program on this host listens on a port that a service is about to
 /// publish. The routing mesh would take that program's connections, for example those of the SSH
-/// server.
-fn check_published(protocol: Protocol, port: u16) -> Result<(), String> {
-    let any = (Ipv4Addr::UNSPECIFIED, port);
+/// server. A port on one `address` leaves the others alone, such as 127.0.0.53 of systemd-resolved.
+fn check_published(protocol: Protocol, address: Option<Ipv4Addr>, port: u16) -> Result<(), String> {
+    let socket = (address.unwrap_or(Ipv4Addr::UNSPECIFIED), port);
     let bound = match protocol {
-        Protocol::Tcp => TcpListener::bind(any).map(drop),
-        Protocol::Udp => UdpSocket::bind(any).map(drop),
+        Protocol::Tcp => TcpListener::bind(socket).map(drop),
+        Protocol::Udp => UdpSocket::bind(socket).map(drop),
         Protocol::Sctp => Ok(()),
     };
     // Finding the owner reads the open files of all processes, which is too slow for a range of ports.
@@ -398,6 +398,15 @@ fn check_published(protocol: Protocol, port: u16) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn port_on_one_address_does_not_conflict_with_a_program_on_another() {
+        let resolver = UdpSocket::bind("127.0.0.53:0").unwrap();
+        let port = resolver.local_addr().unwrap().port();
+        assert!(check_published(Protocol::Udp, None, port).is_err());
+        assert!(check_published(Protocol::Udp, Some(Ipv4Addr::new(127, 0, 0, 53)), port).is_err());
+        assert_eq!(check_published(Protocol::Udp, Some(Ipv4Addr::new(127, 0, 0, 54)), port), Ok(()));
+    }
 
     /// Tests that a client can read a spec and send it back without changing the service. Any
     /// difference in the task template would replace all tasks.

@@ -11,7 +11,11 @@ use skep_api_types::system::{
     VersionInfo,
 };
 use skep_config::Listener;
-use skep_engine::{ContainerState, can_limit_swap, cdi_devices, has_apparmor, has_cgroups_v2, host_name, memory_total};
+use skep_engine::{
+    ContainerState, can_limit_swap, has_apparmor, has_cgroup_controller, has_cgroups_v2, host_name, memory_total,
+};
+use skep_host_files::mounts::file_system_type;
+use skep_host_net::host_link::forwards_ipv4;
 use skep_http::filters::Filters;
 use skep_http::query::Query;
 use skep_http::state::{DaemonState, ReloadableSettings};
@@ -101,7 +105,17 @@ pub(super) async fn info(state: State) -> Json<Info> {
         images: state.engine.images().list().len(),
         driver: state.engine.images().storage_driver().as_str().to_owned(),
         cdi_spec_dirs: settings.cdi_dirs.iter().map(|dir| dir.display().to_string()).collect(),
-        discovered_devices: devices(&settings.cdi_dirs),
+        discovered_devices: state
+            .engine
+            .cdi_devices()
+            .into_iter()
+            .map(|id| DeviceInfo { source: "cdi".into(), id })
+            .collect(),
+        driver_status: vec![[
+            "Backing Filesystem".to_owned(),
+            file_system_type(state.engine.data_dir()).unwrap_or_default(),
+        ]],
+        init_binary: settings.init_path.as_ref().map_or_else(|| "skep-init".into(), |path| path.display().to_string()),
         logging_driver: state.config.log.driver.as_str().to_owned(),
         cgroup_driver: settings.cgroup_driver.name().to_owned(),
         registry_config: registry_config(&registries),
@@ -109,7 +123,7 @@ pub(super) async fn info(state: State) -> Json<Info> {
         labels: state.config.labels.iter().map(|(key, value)| format!("{key}={value}")).collect(),
         warnings: api_warnings(&state)
             .into_iter()
-            .chain(subnet_warnings(&state))
+            .chain(network_warnings(&state))
             .chain(recovery_warning(&state).await)
             .collect(),
         generic_resources: state.config.generic_resources.clone(),
@@ -131,7 +145,6 @@ fn host_info() -> Info {
     let names = |names: &[&str]| names.iter().map(|&name| name.to_owned()).collect();
     Info {
         server_version: VERSION.into(),
-        driver_status: vec![["Backing Filesystem", "the data root's"].map(str::to_owned)],
         plugins: Plugins {
             volume: names(&VOLUME_DRIVERS),
             network: names(&NETWORK_DRIVERS),
@@ -141,14 +154,14 @@ fn host_info() -> Info {
         cgroup_version: if has_cgroups_v2() { "2" } else { "1" }.into(),
         ncpu: std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
         mem_total: memory_total(),
-        memory_limit: true,
+        memory_limit: has_cgroup_controller("memory"),
         swap_limit: can_limit_swap(),
-        cpu_cfs_period: true,
-        cpu_cfs_quota: true,
-        cpu_shares: true,
-        cpu_set: true,
-        pids_limit: true,
-        ipv4_forwarding: true,
+        cpu_cfs_period: has_cgroup_controller("cpu"),
+        cpu_cfs_quota: has_cgroup_controller("cpu"),
+        cpu_shares: has_cgroup_controller("cpu"),
+        cpu_set: has_cgroup_controller("cpuset"),
+        pids_limit: has_cgroup_controller("pids"),
+        ipv4_forwarding: forwards_ipv4(),
         nfd: std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count),
         ngoroutines: tokio::runtime::Handle::current().metrics().num_alive_tasks(),
         system_time: Timestamp::from_system(std::time::SystemTime::now()),
@@ -157,14 +170,8 @@ fn host_info() -> Info {
         os_type: "linux".into(),
         architecture: std::env::consts::ARCH.into(),
         index_server_address: "https://index.docker.io/v1/".into(),
-        init_binary: "skep-init".into(),
         ..Info::default()
     }
-}
-
-/// Returns the devices that are described in `dirs` (Container Device Interface).
-fn devices(dirs: &[std::path::PathBuf]) -> Vec<DeviceInfo> {
-    cdi_devices(dirs).into_iter().map(|id| DeviceInfo { source: "cdi".into(), id }).collect()
 }
 
 /// Returns a warning if `swarm init --force-new-cluster` could not restore all changes.
@@ -180,8 +187,15 @@ async fn recovery_warning(state: &DaemonState) -> Option<String> {
     ))
 }
 
-fn subnet_warnings(state: &State) -> Vec<String> {
-    state.engine.networks().subnet_conflicts().iter().map(|conflict| format!("WARNING: {conflict}")).collect()
+fn network_warnings(state: &State) -> Vec<String> {
+    let networks = state.engine.networks();
+    let repairs = networks.repairs().into_iter().map(|(difference, time)| {
+        format!(
+            "{difference}, because another program had changed it. Skep repaired that at {}",
+            Timestamp::from_system(time)
+        )
+    });
+    networks.subnet_conflicts().into_iter().chain(repairs).map(|text| format!("WARNING: {text}")).collect()
 }
 
 /// Returns warnings about API listeners without TLS, with the same text as dockerd.
@@ -197,7 +211,9 @@ fn security_options(state: &State) -> Vec<String> {
     let no_new_privileges = state.config.no_new_privileges.then_some("name=no-new-privileges");
     let mapped = state.config.id_map.as_ref().map(|_| "name=userns");
     let apparmor = has_apparmor().then_some("name=apparmor");
-    let always = ["name=seccomp,profile=builtin", "name=cgroupns"];
+    let has_own_profile = !state.config.containers.defaults.seccomp_profile.is_null();
+    let seccomp = if has_own_profile { "name=seccomp,profile=custom" } else { "name=seccomp,profile=builtin" };
+    let always = [seccomp, "name=cgroupns"];
     apparmor.into_iter().chain(always).chain(mapped).chain(no_new_privileges).map(str::to_owned).collect()
 }
 

@@ -152,6 +152,9 @@ impl Job<'_> {
         if self.branch.confirmed.as_ref() == Some(&self.run.commit) {
             words.extend(self.branch.accepted_risks.iter().map(|risk| format!("--accept={risk}")));
         }
+        if self.branch.refreshed.as_ref() == Some(&self.run.commit) {
+            words.push("--refresh".to_owned());
+        }
         words.extend(spec.files.iter().map(|file| format!("--file={file}")));
         words.extend((!spec.environment.is_empty()).then(|| format!("--env={}", spec.environment)));
 

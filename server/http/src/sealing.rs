@@ -1,6 +1,7 @@
 //! Seals values for an application, and opens them in its deployments (ADR 78).
 
 use std::collections::BTreeMap;
+use std::convert::identity;
 use std::sync::Arc;
 
 use skep_api_types::application::DeployRequest;
@@ -79,6 +80,17 @@ pub fn open(tables: &Tables, application: &str, request: &mut DeployRequest) -> 
     request.services.iter_mut().try_for_each(|service| opener.open_service(&mut service.spec))
 }
 
+/// A function that turns an opened value into the syntax of the text around it.
+type Quote = fn(Vec<u8>) -> Vec<u8>;
+
+/// The variables of a service are templates, but a sealed value is data: a password may contain `{{`.
+fn quote_for_template(value: Vec<u8>) -> Vec<u8> {
+    match String::from_utf8(value) {
+        Ok(text) => skep_model::expansion::escape(&text).into_bytes(),
+        Err(binary) => binary.into_bytes(),
+    }
+}
+
 #[derive(Debug)]
 pub struct Opener {
     audience: Audience,
@@ -93,11 +105,15 @@ impl Opener {
 
     /// `place` names the setting for an error.
     pub fn open(&self, text: &[u8], place: &str) -> Result<Vec<u8>, ApiError> {
+        self.open_quoted(text, place, identity)
+    }
+
+    fn open_quoted(&self, text: &[u8], place: &str, quote: Quote) -> Result<Vec<u8>, ApiError> {
         let Audience { application, is_previews } = &self.audience;
         let reason = match self
             .key
             .as_ref()
-            .map_or(Err(OpenError::OtherKey), |key| key.open_all_with(self.previous_key.as_ref(), text))
+            .map_or(Err(OpenError::OtherKey), |key| key.open_all_with(self.previous_key.as_ref(), text, quote))
         {
             Ok(opened) => return Ok(opened),
             Err(OpenError::OtherKey) if *is_previews => format!(
@@ -130,11 +146,11 @@ impl Opener {
 
         for variable in &mut container.env {
             let name = variable.split('=').next().unwrap_or_default();
-            self.open_text(variable, &format!("variable {name:.100} of service {service}"))?;
+            self.open_text(variable, &format!("variable {name:.100} of service {service}"), quote_for_template)?;
         }
         let check = container.healthcheck.iter_mut().flat_map(|check| &mut check.test);
         for word in container.command.iter_mut().chain(&mut container.args).chain(check) {
-            self.open_text(word, &format!("a command of service {service}"))?;
+            self.open_text(word, &format!("a command of service {service}"), identity)?;
         }
 
         if has_sealed(spec) {
@@ -146,11 +162,32 @@ impl Opener {
         Ok(())
     }
 
-    fn open_text(&self, text: &mut String, place: &str) -> Result<(), ApiError> {
+    fn open_text(&self, text: &mut String, place: &str, quote: Quote) -> Result<(), ApiError> {
         if skep_sealed::is_in(text.as_bytes()) {
             let binary = |_| ApiError::bad_request(format!("the sealed value in {place} is not text: use a secret"));
-            *text = String::from_utf8(self.open(text.as_bytes(), place)?).map_err(binary)?;
+            *text = String::from_utf8(self.open_quoted(text.as_bytes(), place, quote)?).map_err(binary)?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_model::expansion::TemplateContext;
+
+    use super::*;
+
+    #[test]
+    fn sealed_value_in_a_variable_is_no_template() {
+        let key = SealingKey::derive(&[1; 32], "shop");
+        let mut spec = ServiceSpec { name: "web".into(), ..ServiceSpec::default() };
+        let variable = format!("GREETING={{{{.Service.Name}}}}: {}", key.seal(b"Hi {{ name }} {{.Node.ID}}"));
+        Arc::make_mut(&mut spec.task_template).container.env.push(variable);
+
+        let audience = Audience { application: "shop".into(), is_previews: false };
+        Opener { audience, key: Some(key), previous_key: None }.open_service(&mut spec).unwrap();
+        let expanded =
+            spec.task_template.container.expanded(&TemplateContext::sample("web", &BTreeMap::new())).unwrap();
+        assert_eq!(expanded.env, ["GREETING=web: Hi {{ name }} {{.Node.ID}}"]);
     }
 }

@@ -100,6 +100,7 @@ impl Swarm {
             previous_sealing_key: None,
             failing_loops: [].into(),
             state_differences: [].into(),
+            image_check: Default::default(),
             registry_logins: Vec::new(),
             version: crate::supported_version(),
             spec,

@@ -58,6 +58,7 @@ pub async fn explanation(state: &DaemonState, query: ProblemQuery) -> Result<Exp
         explanation.notes.extend(rebalance::describe(tables.services.iter()));
         explanation.notes.extend(compute(|| service_notes(&tables, tables.services.iter())));
         explanation.notes.extend(problems::backup_notes(&tables, now()));
+        explanation.notes.extend(applications::image_check::notes(&tables));
         explanation.totals = Some(compute(|| totals(&tables)));
     }
     if is_on(&query.survival) {

@@ -70,7 +70,10 @@ pub(crate) async fn retry(
     Path(name): Path<String>,
     body: JsonBody,
 ) -> Result<(), ApiError> {
-    let api::RetryRequest { branch, accept } = parse(&body)?;
-    let command = if accept.is_empty() { GitCommand::Retry(branch) } else { GitCommand::Confirm(accept) };
+    let command = match parse(&body)? {
+        api::RetryRequest { refresh: true, .. } => GitCommand::Refresh,
+        api::RetryRequest { branch, accept, .. } if accept.is_empty() => GitCommand::Retry(branch),
+        api::RetryRequest { accept, .. } => GitCommand::Confirm(accept),
+    };
     execute(&state, &caller, name, command).await
 }

@@ -209,6 +209,19 @@ pub(crate) async fn resume(state: State, caller: Caller, body: JsonBody) -> Resu
     Ok(())
 }
 
+/// Returns a warning for each node whose firewall would keep the visitors of the routes in `spec` out.
+pub(crate) fn firewall_warnings(tables: &Tables, spec: &ApplicationSpec) -> Vec<String> {
+    let mut routes = spec.services.iter().flat_map(|service| &service.spec.routes);
+    if routes.all(Route::is_for_localhost) {
+        return Vec::new();
+    }
+    let warnings = routes::selected_nodes(tables).into_iter().filter_map(|node| {
+        let command = node.description.closed_web_ports.as_ref()?;
+        Some(format!("the firewall of node {} blocks the ports 80 and 443: run '{command}' there", node.display_name()))
+    });
+    skep_model::list::shortened(warnings)
+}
+
 /// Returns a warning for each port of the proxy that another program on this node uses, if `spec`
 /// has the cluster's first routes. Once a route exists, each node reports such a conflict itself.
 pub(crate) fn port_warnings(tables: &Tables, own_id: NodeId, spec: &ApplicationSpec) -> Vec<String> {

@@ -128,6 +128,7 @@ impl BulkEndpoint {
             dashboard::ALPN,
             moves::ALPN,
             work::ALPN,
+            work::HOLE_ALPN,
         ])?)?;
         let mut config = ServerConfig::with_crypto(Arc::new(config));
         config.transport_config(Arc::new(transport()));
@@ -271,6 +272,7 @@ impl BulkEndpoint {
             Some(dashboard::ALPN) => self.serve_dashboard(peer, connection).await,
             Some(moves::ALPN) => self.serve_announcement(peer, connection).await,
             Some(work::ALPN) => self.serve_work(peer, connection).await,
+            Some(work::HOLE_ALPN) => self.serve_hole(peer, connection).await,
             _ => self.serve_snapshots(peer, connection).await,
         }
     }

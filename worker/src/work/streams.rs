@@ -25,6 +25,9 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> PeerStream for S {}
 pub trait PeerConnector: Send + Sync + 'static {
     /// Opens a stream for the work `id`, and checks that the other end is the node `peer`.
     fn connect<'a>(&'a self, peer: &'a Peer, id: WorkId) -> BoxFuture<'a, Result<Box<dyn PeerStream>, String>>;
+
+    /// Lets `peer` connect to this node, even if this node is behind NAT, until the future is dropped.
+    fn stay_reachable<'a>(&'a self, peer: &'a Peer) -> BoxFuture<'a, std::convert::Infallible>;
 }
 
 /// A [`PeerStream`] for threads that may block.

@@ -22,6 +22,8 @@ describe_process() {
     echo "process|somaxconn|$(cat /proc/sys/net/core/somaxconn)"
     echo "process|blocks of /dev/shm|$(stat -fc %b /dev/shm)"
     echo "process|extra host|$(awk '/legacy/ { print $1 }' /etc/hosts)"
+    echo "process|program of the host|$(grep -q host.docker.internal /etc/hosts && nc -w 5 host.docker.internal 9900 </dev/null)"
+    echo "process|fixed address|$(ip -o address | grep -o '10\.99\.[0-9]*\.20[0-9]/')"
     echo "process|chosen host name|$(hostname | grep -e -host)"
     echo "process|host name is an own address|$(ip -o address | grep -cF " $(hostname -i | cut -d ' ' -f 1)/")"
 }
@@ -40,7 +42,9 @@ serve() {
     # A slow start shows whether the other services wait. No result depends on its length.
     sleep "${DELAY:-0}"
     echo "$(cut -d ' ' -f 22 /proc/1/stat) $(now) $(hostname)" >/dev/shm/starting
-    httpd -h /probe && mv /dev/shm/starting /dev/shm/ready
+    # The test itself asks through the loopback interface.
+    [ -z "$LISTENS_ON_HOST_NAME" ] || httpd -h /probe -p 127.0.0.1:80
+    httpd -h /probe -p "${LISTENS_ON_HOST_NAME:+$(hostname -i):}80" && mv /dev/shm/starting /dev/shm/ready
     sleep 86400 &
     wait
 }

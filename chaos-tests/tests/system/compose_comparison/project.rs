@@ -26,7 +26,7 @@ const SETTINGS: &[(u32, &[&str])] = &[
     (10, &["tty: true", "stdin_open: true"]),
     (10, &["shm_size: 128m"]),
     (10, &["group_add: ['1000']"]),
-    (10, &["extra_hosts: ['legacy:192.0.2.7']"]),
+    (10, &["extra_hosts: ['legacy:192.0.2.7', 'host.docker.internal:host-gateway']"]),
     (10, &["sysctls: {net.core.somaxconn: 777}"]),
     (10, &["ulimits: {msgqueue: {soft: 1000, hard: 2000}}"]),
 ];
@@ -57,7 +57,6 @@ const FILES: [(&str, u32); 7] = [
     ("settings.txt", 0o644),
 ];
 const TOP_LEVEL: &str = "volumes: {uploads: {}, cache: {}}
-networks: {back: {}}
 secrets: {password: {file: password.txt}}
 configs: {settings: {file: settings.txt}}
 ";
@@ -76,6 +75,8 @@ pub(super) struct Project {
     pub(super) restarted: &'static str,
     /// The services that get a new variable before the second `up`. If all do, the files change, too.
     changed: Vec<&'static str>,
+    /// The first three numbers of the addresses in the network `back`.
+    subnet: String,
 }
 
 #[derive(Default)]
@@ -99,12 +100,14 @@ impl Project {
     pub(super) fn generate(seed: u64) -> Self {
         let mut dice = Dice(Xoshiro256PlusPlus::seed_from_u64(seed));
         let mut project = Self { name: format!("seed{seed}"), text: "services:\n".to_owned(), ..Self::default() };
+        project.subnet = format!("10.99.{}", seed % 250);
         let names = &["db", "web", "task_queue"][..dice.pick(&[2, 2, 3])];
         let first_port = 10_000 + u16::try_from(seed % 5000).unwrap() * 3;
         for (port, name) in (first_port..).zip(names) {
             project.add_service(&mut dice, name, port);
         }
         project.text += TOP_LEVEL;
+        project.text += &format!("networks: {{back: {{ipam: {{config: [{{subnet: {}.0/24}}]}}}}}}\n", project.subnet);
         project.restarted = dice.pick(names);
         project.changed = dice.pick(&[&[], &names[..1], &names[1..], names, names]).to_vec();
         project
@@ -133,6 +136,10 @@ impl Project {
             keys.push(format!("ports: ['{}{port}:80']", dice.pick(&["", "", "127.0.0.1:"])));
         }
         keys.extend(self.choose_names(dice, &service));
+        // In several networks, Docker does not say which address a host name has.
+        if name != "db" && !keys.iter().any(|key| key.starts_with("networks:")) {
+            variables.push("LISTENS_ON_HOST_NAME: 1".to_owned());
+        }
 
         service.dependencies = self.choose_dependencies(dice, name);
         keys.push(depends_on(&service.dependencies));
@@ -163,7 +170,11 @@ impl Project {
         }
         if dice.chance(35) {
             let default = dice.pick(&["", "default: {}, ", "default: {}, "]);
-            keys.push(format!("networks: {{{default}back: {{aliases: [{}]}}}}", add_name("alias")));
+            let address = match service.replicas {
+                1 => format!(", ipv4_address: {}.{}", self.subnet, 200 + self.services.len()),
+                _ => String::new(),
+            };
+            keys.push(format!("networks: {{{default}back: {{aliases: [{}]{address}}}}}", add_name("alias")));
         }
         // Compose gives this name to the only container of a service.
         if dice.chance(10) && service.replicas == 1 && !has_container_name {

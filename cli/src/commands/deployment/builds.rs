@@ -10,7 +10,7 @@ use clap::Parser as _;
 use skep_compose::builds::BuildSection;
 use skep_compose::environment::has_sealed_value;
 use skep_compose::project::ComposeProject;
-use skep_compose::service::ComposeService;
+use skep_compose::service::{ComposeService, PullPolicy};
 use skep_image_spec::name::with_default_tag;
 use skep_image_spec::platform::Platform as ImagePlatform;
 use skep_model::ServiceSpec;
@@ -64,7 +64,7 @@ pub(super) async fn build(
     add_in_order(&service.image, section, &mut order);
     for (image, section) in order {
         print_line(&format!("Building image {image}"))?;
-        let built = build_image(client, &project.name, image, section).await;
+        let built = build_image(client, &project.name, image, section, service.pull_policy).await;
         let built = built.with_context(|| format!("cannot build image {image} of application {}", project.name))?;
         if built == FilesRead::More {
             read = built;
@@ -111,6 +111,7 @@ async fn build_image(
     application: &str,
     image: &str,
     section: &BuildSection,
+    policy: PullPolicy,
 ) -> anyhow::Result<FilesRead> {
     anyhow::ensure!(
         !section.options.iter().any(|option| has_sealed_value(option)),
@@ -119,6 +120,8 @@ async fn build_image(
 
     let (mut args, inputs) = read(image, section)?;
     application.clone_into(&mut args.application);
+    // This is not part of the digest of the inputs, so the next deployment keeps the new image.
+    args.pull |= policy == PullPolicy::Refresh;
     let mut progress = CompactProgress::new()?;
     let read = build_with_inputs(client, &args, inputs, |message| progress.show(message)).await?;
     progress.finish()?;

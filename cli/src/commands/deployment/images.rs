@@ -88,7 +88,8 @@ async fn choose(
         return Ok((tag, None));
     }
     let name = match (service.pull_policy, default) {
-        (PullPolicy::Always | PullPolicy::Missing | PullPolicy::Never, _) | (_, ResolveImagePolicy::Missing) => {
+        (PullPolicy::Always | PullPolicy::Missing | PullPolicy::Never | PullPolicy::Refresh, _)
+        | (_, ResolveImagePolicy::Missing) => {
             pull_by_policy(client, service, &tag).await?;
             match find(client, &tag).await? {
                 Some(_) => pin_local_image(client, service, &tag).await?,
@@ -120,9 +121,20 @@ async fn pull_by_policy(client: &Client, service: &ComposeService, tag: &str) ->
             format!("nothing was deployed, because the pull policy of service {} is \"always\"", service.name())
         }),
         PullPolicy::Always => pull_or_warn(client, tag).await,
-        PullPolicy::Unset | PullPolicy::Missing | PullPolicy::Build if is_missing => pull_or_warn(client, tag).await,
-        PullPolicy::Unset | PullPolicy::Missing | PullPolicy::Build | PullPolicy::Never => Ok(()),
+        PullPolicy::Never => Ok(()),
+        _ if is_missing => pull_or_warn(client, tag).await,
+        // A stranger may have published an image under the name of a local one.
+        PullPolicy::Refresh if !is_only_local(client, tag).await? => {
+            pull(client, tag).await.context("nothing was deployed")
+        }
+        PullPolicy::Unset | PullPolicy::Missing | PullPolicy::Build | PullPolicy::Refresh => Ok(()),
     }
+}
+
+/// Returns whether the image with this tag was built, loaded or imported, and never pushed.
+async fn is_only_local(client: &Client, tag: &str) -> anyhow::Result<bool> {
+    let (_, unpublished_warning) = resolve_digest(client, tag, LocalImageUse::Any).await?;
+    Ok(unpublished_warning.is_some())
 }
 
 /// Adds the digest to the tag of an image on this node.

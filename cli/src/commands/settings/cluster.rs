@@ -31,6 +31,9 @@ pub(super) struct ClusterSettingsArgs {
     /// Share of each node's disk that these logs may use [default: 5]
     #[arg(long, value_name = "PERCENT")]
     log_disk_share: Option<u8>,
+    /// Time between two checks for newer images in the registries; 0 turns them off [default: 24h]
+    #[arg(long, value_name = "TIME")]
+    image_check_interval: Option<String>,
     #[command(flatten)]
     of_docker: SwarmSettingsArgs,
 }
@@ -44,6 +47,7 @@ impl ClusterSettingsArgs {
         set(&mut spec.orchestration.log_disk_share, self.log_disk_share);
         set(&mut spec.orchestration.manager_down_delay, nanos(self.manager_down_delay.as_ref())?);
         set(&mut spec.orchestration.auto_rebalance, nanos(self.auto_rebalance.as_ref())?);
+        set(&mut spec.orchestration.image_check_interval, nanos(self.image_check_interval.as_ref())?);
         self.of_docker.apply(spec)
     }
 }
@@ -57,6 +61,10 @@ pub(super) fn describe(spec: &SwarmSpec) -> Vec<Setting> {
         Setting::new("cleanup-threshold", tasks.cleanup_threshold.unwrap_or(Defaults::CLEANUP_THRESHOLD)),
         Setting::new("log-retention", time(tasks.log_retention.unwrap_or(Defaults::LOG_RETENTION))),
         Setting::new("log-disk-share", tasks.log_disk_share.unwrap_or(Defaults::LOG_DISK_SHARE)),
+        Setting::new(
+            "image-check-interval",
+            time(tasks.image_check_interval.unwrap_or(Defaults::IMAGE_CHECK_INTERVAL)),
+        ),
         Setting::new("cert-expiry", time(spec.ca_config.node_cert_expiry.unwrap_or_default())),
         Setting::new(
             "dispatcher-heartbeat",

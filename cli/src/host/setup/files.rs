@@ -26,6 +26,8 @@ const UPGRADE_RECORD: &str = "/usr/local/lib/skep/upgrade";
 const CONFIG: &str = "/etc/skep/daemon.json";
 const DOCKER_PROGRAM: &str = "/usr/bin/docker";
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
+/// A link to the program in a directory that every `secure_path` of sudo has.
+const SUDO_LINK: &str = "/usr/sbin/skep";
 
 /// The paths of the installed files.
 pub(super) struct InstallLayout {
@@ -134,15 +136,27 @@ impl InstallLayout {
         files.extend(self.completions().map(|(_, path)| path));
         files.extend(UNITS.map(|(name, _)| self.path(self.units_dir).join(name)));
         files.extend([self.program.clone(), PREVIOUS.into(), STAGED.into(), UPGRADE_RECORD.into()]);
-        if fs::read_link(DOCKER_PROGRAM).is_ok_and(|target| target == self.program) {
-            files.push(DOCKER_PROGRAM.into());
-        }
+        let is_own_link = |link: &&str| fs::read_link(link).is_ok_and(|target| target == self.program);
+        files.extend([DOCKER_PROGRAM, SUDO_LINK].into_iter().filter(is_own_link).map(PathBuf::from));
         for file in files {
             skep_durable_file::remove(&file).with_context(|| format!("cannot delete {}", file.display()))?;
         }
         // Ignore errors: the backup directory may be missing or contain other files.
         let _ = Path::new(PREVIOUS).parent().map(fs::remove_dir);
         Ok(())
+    }
+
+    /// Makes `sudo skep` work on hosts whose sudo does not search `/usr/local/bin`, such as RHEL.
+    pub(super) fn link_for_sudo(&self) -> anyhow::Result<()> {
+        // For root, this command also prints the settings.
+        let Ok(settings) = Command::new("sudo").arg("--version").env("LC_ALL", "C").output() else { return Ok(()) };
+        let settings = String::from_utf8_lossy(&settings.stdout);
+        let secure_path = settings.lines().find_map(|line| line.strip_prefix("Value to override user's $PATH with: "));
+        let is_found = secure_path.is_none_or(|path| path.split(':').any(|dir| Path::new(dir).join("skep").exists()));
+        if is_found || Path::new(SUDO_LINK).is_symlink() {
+            return Ok(());
+        }
+        symlink(&self.program, SUDO_LINK).with_context(|| format!("cannot create {SUDO_LINK}"))
     }
 
     /// Returns an error if Docker is installed on this host.

@@ -114,8 +114,7 @@ pub fn is_cdi_name(text: &str) -> bool {
 }
 
 /// Returns the names of all devices defined in `dirs`, sorted.
-#[must_use]
-pub fn cdi_devices(dirs: &[PathBuf]) -> Vec<String> {
+pub(crate) fn cdi_devices(dirs: &[PathBuf]) -> Vec<String> {
     CdiRegistry::read(dirs).devices.into_keys().collect()
 }
 

@@ -20,6 +20,16 @@ pub fn has_cgroups_v2() -> bool {
     Path::new(ROOT).join("cgroup.controllers").exists()
 }
 
+/// Returns whether containers can use a controller, such as `memory` or `cpuset`.
+#[must_use]
+pub fn has_cgroup_controller(name: &str) -> bool {
+    match std::fs::read_to_string(Path::new(ROOT).join("cgroup.controllers")) {
+        Ok(names) => names.split_whitespace().any(|known| known == name),
+        // With version 1, each controller has its own mount.
+        Err(_) => Path::new(ROOT).join(name).join("cgroup.procs").exists(),
+    }
+}
+
 /// The component that creates the cgroups of containers: the engine or systemd.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CgroupDriver {

@@ -32,7 +32,14 @@ pub(crate) fn populate_volumes(
             && let Ok(image_dir) = root::open_in_root(root, Path::new(mount.target.trim_start_matches('/')))
         {
             let image_dir = Path::new("/proc/self/fd").join(image_dir.as_raw_fd().to_string());
-            volume::populate_within(&volume.1, &image_dir, config.budget.is_some().then_some(&volume.1))?;
+            volume::populate_within(&volume.1, &image_dir, config.budget.is_some().then_some(&volume.1)).map_err(
+                |error| {
+                    io::Error::new(
+                        error.kind(),
+                        format!("cannot copy {} of the image into volume {name}: {error}", mount.target),
+                    )
+                },
+            )?;
         }
     }
     Ok(())

@@ -88,6 +88,7 @@ impl Networks {
             networks.local.update_port_proxy().await;
         });
         tokio::spawn(skep_local_net::guard(Arc::downgrade(self), |networks| &networks.local));
+        tokio::spawn(skep_local_net::repair_interfaces(Arc::downgrade(self), |networks| &networks.local));
         tokio::spawn(follow_routes(Arc::downgrade(self)));
     }
 
@@ -640,6 +641,18 @@ impl Networks {
     #[must_use]
     pub fn firewall_problems(&self) -> watch::Receiver<Vec<String>> {
         self.local.firewall_problems()
+    }
+
+    /// Returns the command that opens the ports 80 and 443, if a firewall of the host blocks them for all clients.
+    #[must_use]
+    pub fn closed_web_ports(&self) -> Option<&'static str> {
+        self.local.closed_web_ports()
+    }
+
+    /// Returns the changes by other programs that the daemon has undone, each with the time of its last repair.
+    #[must_use]
+    pub fn repairs(&self) -> Vec<(String, std::time::SystemTime)> {
+        self.local.repairs()
     }
 
     /// Returns the ports of the cluster that containers cannot reach.

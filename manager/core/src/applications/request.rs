@@ -330,8 +330,8 @@ fn check_platform(tables: &Tables, spec: &ServiceSpec) -> Result<(), ControlErro
     )))
 }
 
-/// Returns whether two tasks of a service can run side by side: they share no data that they write, and no port or
-/// device of a host.
+/// Returns whether two tasks of a service can run side by side: they share no data that they write, no fixed
+/// address, and no port or device of a host.
 pub(super) fn can_run_twice(spec: &ServiceSpec) -> bool {
     let container = &spec.task_template.container;
     let is_writable = |mount: &Mount| !mount.read_only && mount.kind != MountKind::Tmpfs;
@@ -340,6 +340,7 @@ pub(super) fn can_run_twice(spec: &ServiceSpec) -> bool {
         && container.devices.is_empty()
         && spec.host_ports().next().is_none()
         && !spec.uses_host_network()
+        && !spec.gives_address_to_task()
 }
 
 /// Starts new tasks before the old ones stop, if that is safe.

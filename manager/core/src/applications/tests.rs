@@ -15,6 +15,7 @@ use skep_model::alert::ReceiverSpec;
 use skep_model::application::{Origin, ReleaseState};
 use skep_model::container::{FileTarget, Mount, SecretReference};
 use skep_model::entry_points::EntryPoints;
+use skep_model::image_check::OutdatedImage;
 use skep_model::owner::NAMESPACE_LABEL;
 use skep_model::port::PortConfig;
 use skep_model::resources::{Platform, Resources};
@@ -813,4 +814,36 @@ fn outdated_task_keeps_its_port_and_gets_the_current_time_for_draining() {
     finish(&mut world);
     let old = world.tables.tasks.iter().find(|task| task.spec.container.image == "1").unwrap();
     assert_eq!((old.desired_state, old.drain_timeout), (TaskState::Shutdown, Some(Nanos::from_secs(7))));
+}
+
+#[test]
+fn outdated_image_is_noted_until_it_is_deployed_and_reported_once_a_week() {
+    const DAY: Duration = Duration::from_secs(24 * 3600);
+    let mut world = site(vec![service("db", "postgres:17@sha256:1")]);
+    assert!(image_check::due_services(&world.tables, world.now).is_none());
+    let check_images = |world: &mut World, is_reachable: bool| {
+        world.now = world.now.plus(DAY);
+        let (services, is_complete) = image_check::due_services(&world.tables, world.now).unwrap();
+        let found = services.iter().filter(|service| is_reachable && service.spec.name == "db").map(|service| {
+            let deployed = service.spec.task_template.container.image.clone();
+            let tag = "postgres:17".to_owned();
+            OutdatedImage { service: service.id, deployed, tag, is_base: false, since: Timestamp::NEVER }
+        });
+        let result = image_check::CheckResult { is_complete, outdated: found.collect(), ..Default::default() };
+        execute(world, Command::ReportImageCheck { result }).unwrap();
+    };
+
+    world.now = world.now.plus(7 * DAY);
+    check_images(&mut world, true);
+    let notes = image_check::notes(&world.tables);
+    assert!(notes[0].contains("postgres:17 (since ") && notes[0].ends_with("'skep up --refresh'"), "{notes:?}");
+    for day in 1..7 {
+        check_images(&mut world, day % 2 == 0);
+        assert_eq!((image_check::notes(&world.tables), events(&world).len()), (notes.clone(), 1));
+    }
+    check_images(&mut world, true);
+    assert_eq!(events(&world).len(), 2);
+
+    compose_up(&mut world, vec![service("db", "postgres:17@sha256:2")]);
+    assert_eq!(image_check::notes(&world.tables), [""; 0]);
 }

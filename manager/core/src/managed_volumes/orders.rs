@@ -168,7 +168,7 @@ fn serve(tables: &Tables, operation: &VolumeOperation, server: NodeId, place: Pl
         expected = Some(ExpectedBackups { master_key: target(tables)?.master_key.clone(), backups });
     }
     let client = operation.node.filter(|&client| access != Access::Full || is_manager(tables, client))?;
-    Some(Action::ServeRepository { place, client, access, expected })
+    Some(Action::ServeRepository { place, client: peer(tables, client)?, access, expected })
 }
 
 fn transfer(tables: &Tables, operation: &VolumeOperation, node: NodeId) -> Option<Action> {
@@ -196,7 +196,8 @@ fn transfer(tables: &Tables, operation: &VolumeOperation, node: NodeId) -> Optio
         }
         _ => (Consistency::Stopped, ByteSize(0)),
     };
-    Some(Action::Send { to, copies: parts.iter().filter_map(|part| part.old).collect(), consistency, rate })
+    let copies = parts.iter().filter_map(|part| part.old).collect();
+    Some(Action::Send { to: peer(tables, to)?, copies, consistency, rate })
 }
 
 fn backup(tables: &Tables, operation: &VolumeOperation, repository: Repository) -> Action {

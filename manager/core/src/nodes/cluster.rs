@@ -42,6 +42,8 @@ pub(crate) fn update(
     orchestration.auto_rebalance = orchestration.auto_rebalance.or(cluster.spec.orchestration.auto_rebalance);
     orchestration.log_retention = orchestration.log_retention.or(cluster.spec.orchestration.log_retention);
     orchestration.log_disk_share = orchestration.log_disk_share.or(cluster.spec.orchestration.log_disk_share);
+    orchestration.image_check_interval =
+        orchestration.image_check_interval.or(cluster.spec.orchestration.image_check_interval);
     orchestration.manager_down_delay =
         orchestration.manager_down_delay.or(cluster.spec.orchestration.manager_down_delay);
     let mut cluster = (**cluster).clone();

@@ -232,7 +232,23 @@ fn of_ready_node(tables: &Tables, node: &Node, reachable: &BTreeSet<u64>) -> Vec
         );
     }
     problems.extend(description.port_conflicts.iter().filter_map(|conflict| port_conflict(tables, node, conflict)));
+    problems.extend(closed_web_ports(tables, node));
     problems
+}
+
+/// Returns a problem if a node serves routes for other hosts, and its firewall keeps all visitors out.
+fn closed_web_ports(tables: &Tables, node: &Node) -> Option<Problem> {
+    let command = node.description.closed_web_ports.as_ref()?;
+    let mut routes = tables.services.find(Key::Routes).flat_map(|service| &service.spec.routes);
+    let has_visitors = routes.any(|route| !route.is_for_localhost());
+    if !has_visitors || routes::proxies(tables).all(|proxy| proxy.node != node.id) {
+        return None;
+    }
+    let name = node.display_name();
+    let title = format!("visitors cannot reach node {name}");
+    let problem =
+        of_node(node, ProblemKind::Firewall, title, "its firewall blocks the ports 80 and 443, which routes need");
+    Some(problem.with_remedy(format!("Run '{command}' on {name}, or open these ports for your load balancer.")))
 }
 
 /// Returns the reasons why the traffic of a node's containers may not arrive.

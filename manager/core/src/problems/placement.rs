@@ -8,7 +8,7 @@ use skep_model::encoding::encode;
 use skep_model::problem::Problem;
 use skep_model::resources::{Platform, Resources};
 use skep_model::units::ByteSize;
-use skep_model::{Node, NodeState, Task};
+use skep_model::{Node, NodeState, Task, device};
 use skep_tables::{Key, Tables};
 
 use super::shortened;
@@ -20,13 +20,14 @@ pub(super) struct Refusals(RefCell<BTreeMap<Vec<u8>, Option<Problem>>>);
 
 impl Refusals {
     pub(super) fn of(&self, tables: &Tables, task: &Task) -> Option<Problem> {
-        let key =
-            [encode(&task.node_id), encode(&task.spec.placement), encode(&task.spec.resources.reservations)].concat();
+        let spec = &task.spec;
+        let needs = [encode(&spec.placement), encode(&spec.resources.reservations), encode(&spec.container.devices)];
+        let key = [encode(&task.node_id), needs.concat()].concat();
         self.0.borrow_mut().entry(key).or_insert_with(|| refusal(tables, task)).clone()
     }
 }
 
-/// Returns the first requirement of a task that leaves no node: its constraints, its platform or its
+/// Returns the first requirement of a task that leaves no node: its constraints, its platform, its devices or its
 /// reservations. Returns `None` if the reason is another one.
 fn refusal(tables: &Tables, task: &Task) -> Option<Problem> {
     let placement = &task.spec.placement;
@@ -45,6 +46,12 @@ fn refusal(tables: &Tables, task: &Task) -> Option<Problem> {
         .retain(|node| wanted.is_empty() || wanted.iter().any(|platform| platform.runs_on(&node.description.platform)));
     if nodes.is_empty() {
         return Some(other_platform(&allowed, wanted));
+    }
+    let allowed = nodes.clone();
+    let devices = task.spec.container.cdi_names();
+    nodes.retain(|node| device::choose(&devices, &node.description.devices, &[]).is_some());
+    if nodes.is_empty() {
+        return Some(missing_devices(&allowed, &devices));
     }
     let (available, others): (Vec<&Node>, Vec<&Node>) = nodes.into_iter().partition(|node| node.accepts_tasks());
     if available.is_empty() {
@@ -83,6 +90,16 @@ fn other_platform(nodes: &[&Node], wanted: &[Platform]) -> Problem {
     let actual = list(nodes.iter().map(of_node).collect());
     Problem::new(format!("its image is for {image}, but the nodes are {actual}"))
         .with_remedy(format!("Use an image for {actual}, or add a node with the processor of the image."))
+}
+
+fn missing_devices(nodes: &[&Node], wanted: &[&str]) -> Problem {
+    let describe = |node: &&Node| match node.description.devices.as_slice() {
+        [] => format!("{} has no CDI devices", node.display_name()),
+        devices => format!("{} has {}", node.display_name(), shortened(devices.iter().cloned()).join(", ")),
+    };
+    let cause = format!("it needs {}, which no suitable node has", device::describe(wanted));
+    let problem = Problem::new(cause).with_remedy(format!("{}.", device::HOW_TO_DESCRIBE));
+    Problem { evidence: shortened(nodes.iter().map(describe)), ..problem }
 }
 
 fn unavailable(nodes: &[&Node]) -> Problem {

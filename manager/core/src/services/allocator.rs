@@ -315,6 +315,8 @@ pub(crate) fn endpoint(tables: &Tables, tx: &mut Transaction, service: &Service)
                 addresses.touch(network);
                 let existing = before.virtual_ips.iter().find(|vip| vip.network == network.id).map(|vip| vip.address);
                 let address = match spec.address_in(network.id).filter(|requested| existing != Some(*requested)) {
+                    // A rollback can return to an address that a task of the service still has.
+                    Some(requested) if is_only_used_by_tasks(tables, network.id, requested, *id) => Ok(requested),
                     Some(requested) => addresses.allocate_exact(network, requested),
                     None => {
                         existing.or_else(|| addresses.allocate(network)).ok_or_else(|| no_free_address_message(network))
@@ -328,6 +330,13 @@ pub(crate) fn endpoint(tables: &Tables, tx: &mut Transaction, service: &Service)
     }
     addresses.write(tx);
     Ok(Endpoint { spec: requested, ports, virtual_ips })
+}
+
+fn is_only_used_by_tasks(tables: &Tables, network: NetworkId, address: Ipv4Addr, service: ServiceId) -> bool {
+    let key = || Key::Address(network, address);
+    tables.tasks.has(key())
+        && tables.tasks.find(key()).all(|task| task.service_id == service)
+        && !tables.services.has(key())
 }
 
 /// Finds a port of `service` that conflicts with `requested`, and returns that port's publish mode.

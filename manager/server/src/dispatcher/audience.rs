@@ -109,6 +109,10 @@ impl Audience {
                 Object::Task(task) => {
                     self.assigned.extend(task.node_id);
                     self.add_task(task);
+                    // The address may pass to another task of the service.
+                    if task.spec.has_fixed_address() {
+                        tables.tasks_of_service(task.service_id).for_each(|other| self.add_task(other));
+                    }
                 }
                 Object::Service(service) => self.add_service(tables, service),
                 Object::NetworkAttachment(it) => {

@@ -9,7 +9,7 @@
 //! [`Announcement::common_peers`]). If it has a task in the ingress network, it needs all of them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use skep_manager_core::routes;
@@ -399,7 +399,9 @@ fn task_object(tables: &Tables, task: &Task, networks: &BTreeSet<NetworkId>) -> 
         adoption.filter(|adoption| adoption.is_closed()).and_then(|_| allocator::ingress(tables)).map(|it| it.id);
     let joined =
         task.networks.iter().filter(|joined| networks.contains(&joined.network) && Some(joined.network) != closed);
-    let addresses: Vec<_> = joined.map(|joined| (joined.network, joined.address)).collect();
+    let addresses = joined.map(|joined| (joined.network, joined.address));
+    let addresses: Vec<_> =
+        addresses.filter(|&(network, address)| uses_address(tables, task, network, address)).collect();
     let (serving, readiness) = service_state(task, tables.nodes.get(node).map(AsRef::as_ref));
     let service = tables.services.get(task.service_id);
     let mut other_names = Vec::new();
@@ -426,6 +428,18 @@ fn task_object(tables: &Tables, task: &Task, networks: &BTreeSet<NetworkId>) -> 
         last_resort: last_resort(tables, task),
     };
     (!object.addresses.is_empty()).then_some(object)
+}
+
+/// Returns whether packets for an address go to `task`. The tasks of a service with a fixed address all have that address.
+/// The task that may run gets it, or else the oldest one, which may still be answering its last requests.
+fn uses_address(tables: &Tables, task: &Task, network: NetworkId, address: Ipv4Addr) -> bool {
+    let precedence = |task: &&Arc<Task>| (task.desired_state != TaskState::Running, task.meta.created_at, task.id);
+    !task.spec.has_fixed_address()
+        || tables
+            .tasks
+            .find(Key::Address(network, address))
+            .min_by_key(precedence)
+            .is_none_or(|user| user.id == task.id)
 }
 
 /// Returns [`OverlayTask::serving`] and [`OverlayTask::readiness`] for a task and its node.

@@ -35,6 +35,7 @@ const CSI_ID_LEN_MAX: usize = 256;
 /// Maximum number of volumes of a node. Further ones are dropped. Workers report fewer than this.
 const VOLUMES_MAX: usize = 8192;
 /// Maximum number of CSI drivers of a node. Further ones are dropped.
+const DEVICES_MAX: usize = 256;
 const CSI_DRIVERS_MAX: usize = 256;
 /// Maximum number of addresses of a node. Further ones are dropped.
 const ADDRESSES_MAX: usize = 64;
@@ -128,6 +129,7 @@ fn truncate_lists(description: &mut NodeDescription) {
     description.csi.truncate(CSI_DRIVERS_MAX);
     description.addresses.truncate(ADDRESSES_MAX);
     description.firewall_problems.truncate(PROBLEMS_MAX);
+    description.devices.truncate(DEVICES_MAX);
     description.port_conflicts.truncate(PROBLEMS_MAX);
     description.routed_subnets.truncate(ADDRESSES_MAX);
     description.subnet_conflicts.truncate(PROBLEMS_MAX);
@@ -147,6 +149,8 @@ fn truncate_lists(description: &mut NodeDescription) {
         .chain(&mut description.subnet_conflicts)
         .chain(programs)
         .chain(&mut description.floating_ip_problem)
+        .chain(&mut description.closed_web_ports)
+        .chain(&mut description.devices)
     {
         problem.truncate(problem.floor_char_boundary(PROBLEM_LEN_MAX));
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use askama::Template;
-use skep_manager_core::applications::{git, releases};
+use skep_manager_core::applications::{git, image_check, releases};
 use skep_manager_core::problems::{Effect, effect};
 use skep_manager_core::routes::route_errors::Responses;
 use skep_model::application::{Release, ReleaseReason};
@@ -27,6 +27,8 @@ pub(super) struct Overview<'a> {
     summary: String,
     /// Names the volumes without a backup.
     backup_note: Option<String>,
+    /// A line about each application whose images have a newer version.
+    outdated_images: Vec<String>,
     /// A line about each running operation.
     operations: Vec<String>,
     rows: Vec<Row<'a>>,
@@ -174,6 +176,7 @@ impl<'a> Overview<'a> {
                 skep_model::Timestamp::from_system(std::time::SystemTime::now()),
             ),
             backup_note: skep_manager_core::managed_volumes::backup_note(tables).map(|note| note + "."),
+            outdated_images: image_check::notes(tables).into_iter().map(|note| note + ".").collect(),
             rows,
             nodes: NodeTable::new(snapshot),
             is_single_node: nodes == 1,

@@ -195,6 +195,7 @@ async fn container_config(
         let links = host.links.iter().map(|text| engine.containers().link(text));
         config.links = links.collect::<Result<_, _>>().map_err(ApiError::from)?;
     }
+    config.cdi_devices = devices::choose(engine, config.cdi_devices)?;
     config.image_id = image.id.into();
     config.requested = Some(Box::new(requested_settings(request)));
     Ok(config)

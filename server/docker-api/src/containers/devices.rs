@@ -3,8 +3,9 @@
 use std::path::Path;
 
 use skep_api_types::container::{DeviceMapping, DeviceRequest};
-use skep_engine::{HostDevice, contains_device, is_cdi_name, is_device_rule};
+use skep_engine::{ContainerState, Engine, HostDevice, contains_device, is_cdi_name, is_device_rule};
 use skep_http::ApiError;
+use skep_model::device;
 
 /// Checks a device that is given by its path.
 pub(super) fn device(mapping: DeviceMapping) -> Result<HostDevice, ApiError> {
@@ -27,24 +28,37 @@ pub(super) fn device(mapping: DeviceMapping) -> Result<HostDevice, ApiError> {
     Ok(HostDevice { host_path, path, access })
 }
 
-/// Returns the CDI names of the requested devices. Other drivers than `cdi` are not supported.
+/// Returns the CDI names that the requests stand for. [`choose`] replaces those for any device.
 pub(super) fn named(requests: Vec<DeviceRequest>) -> Result<Vec<String>, ApiError> {
     let mut names = Vec::new();
-    for request in requests {
-        if request.driver != "cdi" {
-            return Err(ApiError::unsupported(
-                "--gpus is not supported yet: use --device with the path of a device or with a CDI name such as \
-                 nvidia.com/gpu=all",
-            ));
-        }
-        if let Some(invalid) = request.device_ids.iter().find(|name| !is_cdi_name(name)) {
+    for DeviceRequest { driver, count, device_ids, .. } in requests {
+        if let Some(invalid) = device_ids.iter().find(|name| driver == "cdi" && !is_cdi_name(name)) {
             return Err(ApiError::bad_request(format!(
                 "invalid CDI device name {invalid:?}: expected VENDOR/CLASS=NAME"
             )));
         }
-        names.extend(request.device_ids);
+        names.extend(device::requested_names(&driver, count, &device_ids).map_err(ApiError::bad_request)?);
     }
     Ok(names)
+}
+
+/// Returns the devices of this host for the `requested` CDI names. Prefers GPUs that running containers do not use.
+pub(super) fn choose(engine: &Engine, requested: Vec<String>) -> Result<Vec<String>, ApiError> {
+    // An unknown name of one device only fails the start, as in Docker.
+    if requested.iter().all(|name| is_cdi_name(name) && !device::is_all(name)) {
+        return Ok(requested);
+    }
+    let running =
+        engine.containers().list().into_iter().filter(|other| matches!(other.state, ContainerState::Running(_)));
+    let in_use = Vec::from_iter(running.flat_map(|other| other.config.cdi_devices.clone()));
+    let requested = Vec::from_iter(requested.iter().map(String::as_str));
+    device::choose(&requested, &engine.cdi_devices(), &in_use).ok_or_else(|| {
+        ApiError::bad_request(format!(
+            "could not select device driver with capabilities: [[gpu]]: this host does not have {}. {}",
+            device::describe(&requested),
+            device::HOW_TO_DESCRIBE,
+        ))
+    })
 }
 
 pub(super) fn rules(rules: Vec<String>) -> Result<Vec<String>, ApiError> {

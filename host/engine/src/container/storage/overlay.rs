@@ -83,12 +83,13 @@ pub(super) fn check_support(dir: &Path) -> io::Result<()> {
         for name in ["lower", "upper", "work", "root"] {
             fs::create_dir_all(path(name))?;
         }
+        fs::write(path("lower").join("file"), "")?;
         let [lower, upper, work] = ["lower", "upper", "work"].map(|name| path(name).display().to_string());
         let options = format!("lowerdir={lower},upperdir={upper},workdir={work},{COMPLETE_UPPER}");
         mount(Some("overlay"), &path("root"), Some("overlay"), MsFlags::empty(), Some(options.as_str()))?;
-        // Test setting an extended attribute: mounting overlayfs also succeeds on file systems that
-        // lack the attributes it needs.
-        let written = fs::write(path("root").join("file"), "").and_then(|()| {
+        // Mounting also succeeds on file systems that lack what overlayfs needs: extended attributes, and `RENAME_WHITEOUT` to
+        // rename a file of an image. ZFS has the latter since version 2.2.
+        let written = fs::rename(path("root").join("file"), path("root").join("renamed")).and_then(|()| {
             xattr::set(path("upper"), "trusted.overlay.trial", b"y")?;
             unmount(&path("root"))
         });

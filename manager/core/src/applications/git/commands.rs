@@ -28,12 +28,14 @@ pub enum GitCommand {
     Check,
     /// Deploys the failed head of the main branch again, and accepts these risks of it.
     Confirm(BTreeSet<RiskId>),
+    /// Deploys the head of the main branch again, with the latest images.
+    Refresh,
 }
 
 impl GitCommand {
     /// Returns whether the deployers of the application may use the command.
     pub(crate) const fn is_for_deployers(&self) -> bool {
-        matches!(self, Self::Pause(_) | Self::Resume | Self::Retry(_) | Self::Check | Self::Confirm(_))
+        matches!(self, Self::Pause(_) | Self::Resume | Self::Retry(_) | Self::Check | Self::Confirm(_) | Self::Refresh)
     }
 }
 
@@ -68,6 +70,17 @@ pub(crate) fn execute(
             source
         }
         GitCommand::Check => find()?,
+        GitCommand::Refresh => {
+            let mut source = find()?;
+            if let Some(branch) = source.branches.get_mut(&source.spec.branch) {
+                if branch.run.as_ref().is_some_and(|run| run.state == GitRunState::Running) {
+                    return Err(ControlError::invalid("a commit is being deployed: try again when that has ended"));
+                }
+                branch.refreshed = Some(branch.head.clone());
+            }
+            retry(&mut source, name, None)?;
+            source
+        }
         GitCommand::Confirm(risks) => {
             let mut source = find()?;
             confirm(&mut source, risks)?;

@@ -261,13 +261,13 @@ fn random_series_lose_nothing_without_consent_touch_no_working_service_and_come_
 
 #[test]
 fn failed_release_does_not_cut_an_import_off() {
-    let mut world = site(vec![service("web", "one")]);
+    let mut world = site(vec![service("api", "one")]);
     world.on_start = |task| {
         task.running_since = None;
         task.status.state = TaskState::Starting;
         task.status.container_status = Some(skep_model::task::ContainerStatus { pid: 7, ..Default::default() });
     };
-    let with_database = compose(&world, vec![service("web", "one"), written("db", "import", "data:/d")]);
+    let with_database = compose(&world, vec![service("api", "one"), written("db", "import", "data:/d")]);
     submit(&mut world, with_database).unwrap();
 
     finish(&mut world);

@@ -2,11 +2,14 @@
 //! frees the addresses of standalone containers on removed nodes.
 
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use skep_model::proxy::ATTACHMENT_NAME;
 use skep_model::task::{TaskAddress, TaskStatus};
-use skep_model::{AttachmentId, Meta, Network, NetworkAttachment, NodeId, ObjectKey, Owner, Task, TaskState};
+use skep_model::{
+    AttachmentId, Meta, Network, NetworkAttachment, NetworkId, NodeId, ObjectKey, Owner, Task, TaskState,
+};
 use skep_tables::{Tables, Transaction};
 
 use super::{ClusterSnapshot, TaskChange, TaskIdGenerator};
@@ -103,12 +106,22 @@ pub(super) fn attach(
         }
     })?;
     let allocate = |network: &Arc<Network>| {
-        let address = addresses.allocate(network).ok_or_else(|| allocator::no_free_address_message(network))?;
+        let address = fixed_address(cluster.tables, &change.task, network.id).or_else(|| addresses.allocate(network));
+        let address = address.ok_or_else(|| allocator::no_free_address_message(network))?;
         Ok(TaskAddress { network: network.id, address })
     };
     let allocated = networks.into_iter().map(allocate).collect::<Result<_, String>>()?;
     change.modify(|task| task.networks = allocated);
     Ok(())
+}
+
+/// Returns the address of the task's service in a network, if the task gets it as its own, as under Compose.
+///
+/// The service keeps the address reserved. A task and its replacement both have it, but only one of them may run.
+fn fixed_address(tables: &Tables, task: &Task, network: NetworkId) -> Option<Ipv4Addr> {
+    let service = tables.services.get(task.service_id).filter(|service| service.spec.gives_address_to_task())?;
+    let address = service.spec.address_in(network).filter(|_| task.spec.has_fixed_address())?;
+    service.endpoint.virtual_ips.iter().any(|vip| (vip.network, vip.address) == (network, address)).then_some(address)
 }
 
 /// Returns the networks that a task joins, sorted by [`NetworkRank`]. Fails if one has no free address.

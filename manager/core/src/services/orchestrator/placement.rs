@@ -7,7 +7,7 @@ use skep_model::container::MountKind;
 use skep_model::generic_resource::{self, GenericResource};
 use skep_model::managed_volume::VolumeUser;
 use skep_model::task::{Slot, TaskStatus, VolumeAttachment};
-use skep_model::{NodeId, Service, ServiceId, Task, TaskId, TaskSpec, TaskState};
+use skep_model::{NodeId, Service, ServiceId, Task, TaskId, TaskSpec, TaskState, device};
 use skep_scheduler::{ClusterView, Group, TaskRequirements, check_node, place as schedule};
 use skep_tables::Key;
 
@@ -144,6 +144,7 @@ pub(super) fn place(
     failing.into_iter().for_each(|(node, service)| view.set_failing(node, service, false));
     view.clear_volumes();
     assign_resources(cluster, changes);
+    assign_devices(cluster, changes);
 }
 
 /// Returns the position of `spec` in `known`, after adding it if it is new.
@@ -294,6 +295,33 @@ fn assign_resources(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange]) {
         let assigned = generic_resource::assign(has, taken.iter(), &reserved);
         taken.extend(assigned.iter().cloned());
         change.modify(|task| task.assigned = assigned);
+    }
+}
+
+/// Chooses the CDI devices of the newly placed tasks. Tasks that are about to stop do not count as users.
+fn assign_devices(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange]) {
+    let waits = |task: &Task| {
+        task.status.state == TaskState::Assigned
+            && task.devices.is_empty()
+            && !task.spec.container.cdi_names().is_empty()
+    };
+    for index in 0..changes.len() {
+        let task = changes[index].task.clone();
+        let Some(node) = task.node_id.filter(|_| waits(&task)).and_then(|node| cluster.tables.nodes.get(node)) else {
+            continue;
+        };
+
+        let planned = BTreeSet::from_iter(changes.iter().map(|change| change.task.id));
+        let stored = cluster.tables.tasks_of_node(node.id).filter(|other| !planned.contains(&other.id));
+        let others = stored.chain(changes.iter().map(|change| &change.task));
+        let users = others.filter(|other| other.node_id == Some(node.id) && other.is_runnable());
+        let in_use = Vec::from_iter(users.flat_map(|other| other.devices.clone()));
+
+        // If a device has just disappeared, the start of the task fails with its name.
+        let requested = task.spec.container.cdi_names();
+        let chosen = device::choose(&requested, &node.description.devices, &in_use);
+        let chosen = chosen.unwrap_or_else(|| requested.iter().map(|&name| name.to_owned()).collect());
+        changes[index].modify(|task| task.devices = chosen);
     }
 }
 

@@ -232,7 +232,7 @@ fn affects_tasks(before: &Node, after: &Node) -> bool {
             &it.platform,
             &it.resources,
             &it.engine,
-            &it.csi,
+            (&it.csi, &it.devices),
             &it.volumes,
             it.is_shutting_down,
             [node.is_rebooting(), node.is_moving_tasks(), node.is_drained()],

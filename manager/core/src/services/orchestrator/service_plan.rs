@@ -402,6 +402,7 @@ impl ServicePlan {
                 .cluster()
                 .and_then(|cluster| cluster.spec.task_defaults.log_driver.clone()),
             assigned: Vec::new(),
+            devices: Vec::new(),
             volumes: Vec::new(),
             own_names: own_names(spec),
             is_confined: cluster.tables.is_confined(self.service.owner) || spec.author == Author::Deployer,

@@ -13,7 +13,8 @@ use super::{ClusterSnapshot, colocation};
 /// corrupts a database.
 ///
 /// Services that share a network namespace are also updated stop-first. Two tasks in one namespace
-/// cannot listen on the same port, and a new namespace is empty until the other tasks have moved.
+/// cannot listen on the same port, and a new namespace is empty until the other tasks have moved. Nor can two tasks use one
+/// fixed address.
 pub(super) fn effective(cluster: &ClusterSnapshot<'_>, service: &Service, rolling_back: bool) -> UpdateConfig {
     let config = if rolling_back { &service.spec.rollback_config } else { &service.spec.update_config };
     let mut config = config.clone().unwrap_or(UpdateConfig::ABSENT);
@@ -26,7 +27,10 @@ pub(super) fn effective(cluster: &ClusterSnapshot<'_>, service: &Service, rollin
     if service.spec.task_template.container.mounts.iter().any(writes_to_volume) && !service.spec.fresh_volumes {
         config.order = UpdateOrder::StopFirst;
     }
-    if service.spec.task_template.exclusive || colocation::shares_network(cluster, service) {
+    if service.spec.task_template.exclusive
+        || service.spec.gives_address_to_task()
+        || colocation::shares_network(cluster, service)
+    {
         config.order = UpdateOrder::StopFirst;
     }
     config
@@ -38,5 +42,5 @@ pub(crate) fn overlaps_on_reboot(service: &Service) -> bool {
     let is_chosen = service.spec.update_config.as_ref().is_some_and(|config| config.order == UpdateOrder::StartFirst);
     let mut mounts = service.spec.task_template.container.mounts.iter();
     let may_overlap = is_chosen || service.owner == Owner::Cluster && !mounts.any(Mount::binds_data);
-    may_overlap && !service.spec.task_template.exclusive
+    may_overlap && !service.spec.task_template.exclusive && !service.spec.gives_address_to_task()
 }
