@@ -24,7 +24,7 @@ PROGRAM = '$(abspath $(or $(SKEP_BIN),$(BINARY)))'
 # See scripts/test and scripts/soak.
 BUILD = small
 TIERS = test,test-all
-PARTS = system stories docker control upgrade seeds machines
+PARTS = system stories docker control nextjs upgrade seeds machines
 UPGRADE_FROM = e15ac829
 SECONDS ?= 60
 
@@ -70,7 +70,7 @@ try-arm64: $(if $(SKEP_BIN),,build) ## Run Skep on emulated ARM64, in a cluster 
 try-reboots: $(if $(SKEP_BIN),,build) ## Run skep node reboot --all on three virtual machines
 	@scripts/as-root scripts/try-reboots $(PROGRAM)
 
-demo: ## Show a deployment, a bad release and a lost host, on three simulated hosts
+demo: ## Show a deployment, a bad release and a lost host, on three simulated hosts (without root: VM=1)
 	@scripts/demo
 
 demo-shell: ## Open a shell on the first of three simulated hosts, for the tutorial

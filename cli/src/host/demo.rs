@@ -1,6 +1,7 @@
 //! `skep demo`: three simulated hosts on the local machine, for a tour or for the user's own commands.
 
 mod hosts;
+mod machine;
 mod tour;
 mod visitor;
 
@@ -61,7 +62,8 @@ pub(crate) fn run(args: DemoArgs) -> anyhow::Result<()> {
         }
         Some(DemoCommand::Dashboard) => {
             hosts::machine_network()?.enter().context("cannot enter the network of this machine")?;
-            Err(DemoHost::Demo1.command()?.arg("dashboard").exec()).context("cannot run 'skep dashboard'")
+            Err(DemoHost::Demo1.command()?.args(machine::dashboard_command().split(' ')).exec())
+                .context("cannot run 'skep dashboard'")
         }
     }
 }

@@ -21,6 +21,8 @@ use rtnetlink::packet_route::link::{InfoData, InfoVeth};
 use rtnetlink::{LinkBridge, LinkUnspec, LinkVeth};
 use skep_host_net::{LOOPBACK_INDEX, Netlink, Netns, link_index};
 
+use super::machine;
+
 /// Directory for everything that the demo creates.
 pub(super) const DIR: &str = "/run/skep-demo";
 /// The domain of the application in the tour and the tutorial.
@@ -272,7 +274,7 @@ impl DemoHost {
             .output(&["node", "ls", "--format", "{{.Hostname}} {{.Status}} {{.ManagerStatus}}"])?
             .contains(&ready)
         {
-            ensure!(start.elapsed() < START_TIMEOUT, "{self} has joined, but is not ready");
+            ensure!(start.elapsed() < machine::timeout(START_TIMEOUT), "{self} has joined, but is not ready");
             std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
@@ -303,12 +305,15 @@ impl DemoHost {
         command.args(["daemon", "--host", &self.socket(), "--config-file"]).arg(config).args(self.roots());
         // The default would reboot the user's machine.
         command.args(["--reboot-command", "echo 'the hosts of the demo cannot reboot' >&2; exit 1"]);
+        if machine::is_slow() {
+            command.args(["--raft-heartbeat", "1s"]);
+        }
         // Ctrl-C must not stop the daemon before its containers are removed.
         command.process_group(0).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let mut daemon = namespaces.run(move || command.spawn())?.context("cannot start the daemon")?;
         let start = Instant::now();
         while self.output(&["version"]).is_err() {
-            let has_ended = daemon.try_wait()?.is_some() || start.elapsed() > START_TIMEOUT;
+            let has_ended = daemon.try_wait()?.is_some() || start.elapsed() > machine::timeout(START_TIMEOUT);
             ensure!(!has_ended, "the daemon failed to start:\n{}", fs::read_to_string(&path)?.trim_end());
             std::thread::sleep(POLL_INTERVAL);
         }

@@ -11,6 +11,7 @@ use skep_model::managed_volume::CopyState;
 
 use super::hosts::DemoHost::{Demo1, Demo2, Demo3};
 use super::hosts::{DOMAIN, DemoCluster, DemoHost, project_dir};
+use super::machine;
 use super::visitor::{Load, LoadResult, Visitor, get_page};
 use crate::client::Client;
 use crate::commands::volume::copies::VOLUMES_PATH;
@@ -59,7 +60,7 @@ pub(super) fn run(cluster: &DemoCluster) -> anyhow::Result<()> {
     if std::io::stdin().is_terminal() && std::io::stdout().is_terminal() {
         print_title("5. The dashboard shows the lost host, the releases and the logs")?;
         // Ctrl-C ends both this command and the demo.
-        show(Demo2, "dashboard")?;
+        show(Demo2, &machine::dashboard_command())?;
     }
     Ok(())
 }
@@ -179,7 +180,7 @@ fn show(host: DemoHost, command: &str) -> anyhow::Result<bool> {
 fn wait_until(what: &str, mut is_done: impl FnMut() -> anyhow::Result<bool>) -> anyhow::Result<()> {
     let start = Instant::now();
     while !is_done()? {
-        ensure!(start.elapsed() < WAIT_TIMEOUT, "timed out waiting until {what}");
+        ensure!(start.elapsed() < machine::timeout(WAIT_TIMEOUT), "timed out waiting until {what}");
         std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
