@@ -119,7 +119,18 @@ impl BenchmarkCluster {
         let locals = &LOCALS;
         let avoided = &AVOIDED;
         let mtus = &MTUS;
-        DataPlaneInputs { own: THIS_NODE, keys, port: 4789, objects, locals, indexes, avoided, mtus, parts: None }
+        DataPlaneInputs {
+            own: THIS_NODE,
+            keys,
+            port: 4789,
+            objects,
+            locals,
+            indexes,
+            avoided,
+            mtus,
+            is_ipv6_only: false,
+            parts: None,
+        }
     }
 
     /// Returns the batch that creates all nftables rules of the benchmark cluster.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use skep_host_net::conntrack::{Connection, delete_connections};
-use skep_host_net::{Netns, has_ipv6, is_ipv6_only, nfnetlink};
+use skep_host_net::{Netns, has_ipv6, nfnetlink};
 use skep_model::overlay::{Digests, NetworkObject, NetworkObjectKey, OverlayNetwork, Peer};
 use skep_model::port::{PortConfig, Protocol};
 use skep_model::{NetworkId, NodeId, with_causes};
@@ -28,7 +28,7 @@ use crate::kernel::uplink::OVERLAY_ADDRESS;
 use crate::keys::KeyRing;
 use crate::path::client::{DataPathClient, terminate_process};
 use crate::path::{DataPathConfig, TunnelStatus};
-use crate::plan::{DataPlaneInputs, HostPublishedPort, LocalContainer, egress_ipv6, own_address};
+use crate::plan::{DataPlaneInputs, HostPublishedPort, LocalContainer, egress_ipv6, is_relayed, own_address};
 use crate::planner::{Outdated, Planner};
 use crate::rules::delete_host_tables;
 use crate::silent_nodes::UnresponsiveNodes;
@@ -58,6 +58,8 @@ pub struct OverlayConfig {
     /// Number of parallel packet queues for the encrypted tunnels, at most 8. Each queue has one
     /// encryption and one decryption thread. Default: half the number of processors.
     pub queues: Option<NonZeroU8>,
+    /// Whether the host only reaches the internet over IPv6.
+    pub is_ipv6_only: bool,
 }
 
 /// The networks that a container joins, and its network settings.
@@ -118,8 +120,7 @@ struct DesiredOverlayState {
 #[derive(skep_thread_safe::ThreadSafe)]
 pub struct Overlay {
     config: OverlayConfig,
-    /// Whether the host had no default route for IPv4 when the daemon started.
-    is_ipv6_only: bool,
+    relayed_ports: watch::Sender<Option<Vec<PortConfig>>>,
     keys: Mutex<KeyRing>,
     public_keys: watch::Sender<Vec<[u8; 32]>>,
     inputs: Mutex<DesiredOverlayState>,
@@ -146,7 +147,7 @@ impl Overlay {
         let keys = KeyRing::open(&config.keys)?;
         Ok(Arc::new(Self {
             config,
-            is_ipv6_only: is_ipv6_only(),
+            relayed_ports: watch::Sender::default(),
             public_keys: watch::channel(keys.public()).0,
             keys: Mutex::new(keys),
             inputs: Mutex::default(),
@@ -242,6 +243,13 @@ impl Overlay {
         self.inputs.lock().expect("no thread panics while holding the lock")
     }
 
+    /// Returns the ports of the routing mesh that only take IPv4, so that the caller has to pass IPv6 clients on. They only
+    /// exist on an IPv6-only host, whose clients could otherwise not reach a server on `0.0.0.0`. `None` before the first update.
+    #[must_use]
+    pub fn relayed_ports(&self) -> watch::Receiver<Option<Vec<PortConfig>>> {
+        self.relayed_ports.subscribe()
+    }
+
     /// Returns the revision and digests of the applied network state, which managers use to detect
     /// divergence. Returns `None` if there is no state, or if a newer revision is not applied yet.
     #[must_use]
@@ -311,8 +319,17 @@ impl Overlay {
         for key in &update.removed {
             inputs.objects.remove(key);
         }
-        let objects = update.objects.into_iter().map(|object| with_ipv6_of_host(object, self.is_ipv6_only));
+        let objects = update.objects.into_iter().map(|object| with_ipv6_of_host(object, self.config.is_ipv6_only));
         inputs.objects.extend(objects.map(|it| (it.key(), it)));
+        let services = inputs.objects.values().take_while(|_| self.config.is_ipv6_only);
+        let ports = services.flat_map(|object| match object {
+            NetworkObject::Service(service) => &service.ports[..],
+            _ => &[],
+        });
+        let relayed = Some(ports.filter(|port| is_relayed(port)).cloned().collect());
+        if relayed != *self.relayed_ports.borrow() {
+            self.relayed_ports.send_replace(relayed);
+        }
         // Peers have the lowest keys.
         let peers = inputs.objects.values().map_while(|object| match object {
             NetworkObject::Peer(peer) => Some(peer),
@@ -449,13 +466,23 @@ impl Overlay {
         let is_fresh = planner.is_none();
         let (planner, outdated) = {
             let DesiredOverlayState { objects, locals, silent_nodes, .. } = &*self.inputs();
-            let OverlayConfig { node: own, port, .. } = self.config;
+            let OverlayConfig { node: own, port, is_ipv6_only, .. } = self.config;
             assign_peer_indexes(&mut data_plane.indexes, objects, own);
             let indexes = &data_plane.indexes;
             let avoided = &silent_nodes.avoided;
             let mtus = &data_plane.mtus;
-            let input =
-                DataPlaneInputs { own, keys: &keys, port, objects, locals, indexes, avoided, mtus, parts: None };
+            let input = DataPlaneInputs {
+                own,
+                keys: &keys,
+                port,
+                objects,
+                locals,
+                indexes,
+                avoided,
+                mtus,
+                is_ipv6_only,
+                parts: None,
+            };
             match planner {
                 Some(mut planner) => {
                     let outdated = planner.update(&input);

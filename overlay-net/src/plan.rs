@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
+use skep_host_net::EGRESS_PREFIX;
 use skep_host_net::allowed_clients;
 use skep_host_net::nftables::{Chain, DnatTarget, Family, Table, Value};
 use skep_model::overlay::{
@@ -105,6 +106,8 @@ pub(crate) struct DataPlaneInputs<'a> {
     /// the same service.
     pub(crate) avoided: &'a BTreeSet<NodeId>,
     pub(crate) mtus: &'a Mtus,
+    /// See [`OverlayConfig::is_ipv6_only`](crate::OverlayConfig::is_ipv6_only).
+    pub(crate) is_ipv6_only: bool,
     /// If set, all other parts and the tunnels are left out.
     pub(crate) parts: Option<&'a BTreeSet<Part>>,
 }
@@ -289,12 +292,23 @@ pub(crate) fn own_address(objects: &BTreeMap<NetworkObjectKey, NetworkObject>, o
 
 /// Returns the IPv6 settings with which the containers of a network without IPv6 reach the internet from an IPv6-only host.
 ///
-/// Other nodes do not know these addresses, so DNS does not list them. The subnet ends with the bits of the IPv4 subnet.
+/// The subnet begins with [`EGRESS_PREFIX`], and ends with the bits of the IPv4 subnet.
 pub(crate) fn egress_ipv6(network: &OverlayNetwork) -> Option<OverlayIpv6> {
-    const PREFIX: Ipv6Addr = Ipv6Addr::new(0xfd73, 0x6b65, 0x7078, 0, 0, 0, 0, 0);
-    let base = Ipv6Addr::from_bits(PREFIX.to_bits() | u128::from(network.subnet.base().to_bits()));
+    let [first, second, third] = EGRESS_PREFIX;
+    let prefix = Ipv6Addr::new(first, second, third, 0, 0, 0, 0, 0);
+    let base = Ipv6Addr::from_bits(prefix.to_bits() | u128::from(network.subnet.base().to_bits()));
     let subnet = SubnetV6::new(base, 96 + network.subnet.prefix_len())?;
     OverlayIpv6::new(subnet, None, network.subnet, network.gateway).ok()
+}
+
+/// Returns the IPv6 settings of a network, unless they are those of [`egress_ipv6`].
+fn public_ipv6(network: &OverlayNetwork) -> Option<OverlayIpv6> {
+    network.v6.filter(|&ipv6| Some(ipv6) != egress_ipv6(network))
+}
+
+/// Returns whether a port of the routing mesh is among the [relayed ones](crate::Overlay::relayed_ports) on an IPv6-only host.
+pub(crate) fn is_relayed(port: &PortConfig) -> bool {
+    port.host_ip.is_none() && port.published_port != 0 && port.protocol != Protocol::Sctp
 }
 
 /// Converts the IPv4 address `host` to the same container's address in `family`. Returns `None` if
@@ -641,7 +655,7 @@ fn zone(network: &OverlayNetwork, members: &Members<'_>, backends: &Backends) ->
     }
     add_private_names(&mut zone, network, members, backends, &reserved);
     zone.reverse = reverse_names(members).map(|(at, name)| (at, format!("{name}.{}", network.name))).collect();
-    if let Some(ipv6) = network.v6.filter(|&ipv6| Some(ipv6) != egress_ipv6(network)) {
+    if let Some(ipv6) = public_ipv6(network) {
         let to_v6 = |&at: &Ipv4Addr| ipv6.address(network.subnet, at);
         let record_v6 = |(name, at): (&String, &Vec<Ipv4Addr>)| (name.clone(), at.iter().map(to_v6).collect());
         zone.names_v6 = zone.names.iter().map(record_v6).collect();
@@ -727,6 +741,7 @@ fn host_rules(input: &DataPlaneInputs<'_>, family: Family) -> Table {
     let mut rules = host_table(family);
     let has_ingress = input.networks().any(|network| network.ingress && subnet_in(family, network).is_some());
     let ports = input.services().filter(|_| has_ingress).flat_map(|service| &service.ports);
+    let ports = ports.filter(|port| !(family == Family::V6 && input.is_ipv6_only && is_relayed(port)));
     for PortConfig { protocol: kind, published_port, host_ip, allow, .. } in ports {
         let allowed = Vec::from_iter(allow.iter().map(|range| range.subnet()));
         allowed_clients::restrict(&mut rules, host_ip.map(IpAddr::V4), kind.number(), *published_port, &allowed);
@@ -746,10 +761,8 @@ fn host_rules(input: &DataPlaneInputs<'_>, family: Family) -> Table {
     // Add IPv6 forwarding for the ports that local containers publish. The caller of
     // `Overlay::attach` sets up IPv4 forwarding.
     let has_v6 = |local: &&LocalContainer| {
-        local
-            .addresses
-            .iter()
-            .any(|interface| input.network(interface.network).is_some_and(|network| network.v6.is_some()))
+        let first = local.addresses.iter().filter_map(|it| input.network(it.network)).find(|it| it.v6.is_some());
+        first.is_some_and(|network| public_ipv6(network).is_some() && !(network.ingress && input.is_ipv6_only))
     };
     let locals = input.containers().map(|(_, local)| local).filter(has_v6).filter(|_| family == Family::V6);
     for port in locals.flat_map(|local| &local.ports).filter(|port| port.on_all_addresses) {

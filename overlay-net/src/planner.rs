@@ -43,6 +43,7 @@ pub(crate) struct Planner {
     indexes: BTreeMap<NodeId, PeerIndex>,
     avoided: BTreeSet<NodeId>,
     mtus: Mtus,
+    is_ipv6_only: bool,
 }
 
 impl Planner {
@@ -56,12 +57,24 @@ impl Planner {
             indexes: input.indexes.clone(),
             avoided: input.avoided.clone(),
             mtus: input.mtus.clone(),
+            is_ipv6_only: input.is_ipv6_only,
         }
     }
 
     fn input<'a>(&'a self, parts: Option<&'a BTreeSet<Part>>) -> DataPlaneInputs<'a> {
-        let Self { own, port, keys, objects, locals, indexes, avoided, mtus } = self;
-        DataPlaneInputs { own: *own, port: *port, keys, objects, locals, indexes, avoided, mtus, parts }
+        let Self { own, port, keys, objects, locals, indexes, avoided, mtus, is_ipv6_only } = self;
+        DataPlaneInputs {
+            own: *own,
+            port: *port,
+            keys,
+            objects,
+            locals,
+            indexes,
+            avoided,
+            mtus,
+            is_ipv6_only: *is_ipv6_only,
+            parts,
+        }
     }
 
     /// Stores new inputs, and returns the outdated configuration. Returns `None` if all of it is still valid.
@@ -292,6 +305,7 @@ mod tests {
             indexes,
             avoided: &AVOIDED,
             mtus: &MTUS,
+            is_ipv6_only: false,
             parts: None,
         }
     }

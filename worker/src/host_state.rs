@@ -43,13 +43,17 @@ pub(crate) fn is_noticeable(reported: DiskUsage, now: DiskUsage) -> bool {
 
 /// Returns the programs of this host that listen on ports of the routing mesh. `known` is the last result.
 pub(crate) fn port_conflicts(overlay: &Overlay, known: &[PortConflict]) -> Vec<PortConflict> {
-    let published: BTreeSet<(Protocol, u16)> = overlay.with_objects(|objects, _| {
+    let mut published: BTreeSet<(Protocol, u16)> = overlay.with_objects(|objects, _| {
         let ports = objects.values().flat_map(|object| match object {
             NetworkObject::Service(service) => &service.ports[..],
             _ => &[],
         });
         ports.filter(|port| port.host_ip.is_none()).map(|port| (port.protocol, port.published_port)).collect()
     });
+    // Skep's own proxy listens on these.
+    for port in overlay.relayed_ports().borrow().iter().flatten() {
+        published.remove(&(port.protocol, port.published_port));
+    }
     let mut used = Vec::new();
     for (protocol, read) in
         [(Protocol::Tcp, listening::host_ports as fn() -> _), (Protocol::Udp, listening::host_udp_ports)]

@@ -22,6 +22,8 @@ pub(crate) struct Listeners {
     pid: i32,
     /// The address at which requests for routes and published ports arrive, if the container is in an overlay network.
     entry: Option<Ipv4Addr>,
+    /// The only protocols and ports to forward, if other containers also reach `entry`. They do not in the ingress network.
+    published: Option<BTreeSet<(u8, u16)>>,
     /// The address to which the rules forward each protocol and port.
     forwarded: BTreeMap<(u8, u16), Ipv4Addr>,
 }
@@ -31,7 +33,13 @@ impl Listeners {
     pub(crate) fn of_task(task: &Task, pid: i32) -> Self {
         let gets_requests = !task.mesh_ports.is_empty() || !task.ports.is_empty();
         let entry = task.networks.first().filter(|_| gets_requests).map(|joined| joined.address);
-        Self { pid, entry, forwarded: BTreeMap::new() }
+        let on_host = task.ports.iter().map(|port| (port.protocol.number(), port.target_port));
+        let published = task.mesh_ports.is_empty().then(|| on_host.collect());
+        Self { pid, entry, published, forwarded: BTreeMap::new() }
+    }
+
+    fn may_forward(&self, protocol: u8, port: u16) -> bool {
+        self.published.as_ref().is_none_or(|published| published.contains(&(protocol, port)))
     }
 
     /// Returns the TCP ports at which requests reach a server, and those that only accept connections from the container
@@ -43,7 +51,8 @@ impl Listeners {
             self.forward(entry, &sockets).await;
             sockets.retain(|socket| {
                 let is_forwarded = self.forwarded.get(&(TCP, socket.port())).is_some_and(|&to| socket.ip() == to);
-                socket.ip().is_loopback() || accepts(socket, entry) || is_forwarded
+                let is_private = socket.ip().is_loopback() || !self.may_forward(TCP, socket.port());
+                is_private || accepts(socket, entry) || is_forwarded
             });
         }
         classify(&sockets)
@@ -58,6 +67,7 @@ impl Listeners {
             let is_served = |port: u16| sockets.iter().any(|socket| socket.port() == port && accepts(socket, entry));
             for socket in sockets.iter().filter(|socket| !socket.ip().is_loopback() && !is_served(socket.port())) {
                 if let IpAddr::V4(address) = socket.ip()
+                    && self.may_forward(protocol, socket.port())
                     && (protocol == TCP || socket.port() < EPHEMERAL_PORT_MIN)
                 {
                     wanted.insert((protocol, socket.port()), address);
@@ -99,7 +109,7 @@ fn forwarding_table(entry: Ipv4Addr, targets: &BTreeMap<(u8, u16), Ipv4Addr>) ->
 
 /// Returns the TCP ports on which other containers can connect to that of process `pid`, apart from ephemeral ones.
 pub async fn reachable_ports(pid: i32) -> Vec<u16> {
-    Listeners { pid, entry: None, forwarded: BTreeMap::new() }.ports(&BTreeSet::new()).await.0
+    Listeners { pid, entry: None, published: None, forwarded: BTreeMap::new() }.ports(&BTreeSet::new()).await.0
 }
 
 /// Returns the ports that other containers can reach, and those that are only bound to a loopback address.

@@ -33,11 +33,14 @@ fn run(host: &Host, command: &str) {
 
 fn problem_names_the_command_that_opens_the_ports_of_routes(host: &Host) {
     let shell = crate::sick_nodes::terminal(host);
-    shell.ok("skep service create -d --name site --route shop.test:8000 skep/whoami");
+    shell.write("compose.yaml", "services: {web: {image: skep/whoami, x-routes: ['shop.test:8000']}}");
+    let warning = "the firewall of node n1 blocks the ports 80 and 443";
+    shell.awaits("skep plan 2>&1 || true", warning);
+    shell.prints("skep up --detach 2>&1", warning);
     shell.awaits("skep why", "its firewall blocks the ports 80 and 443");
     shell.ok("firewall-cmd --add-service=https");
     shell.awaits("skep why | grep -c 'its firewall blocks' || true", "0");
-    shell.ok("skep service rm site");
+    shell.ok("skep down --yes");
 }
 
 #[test]

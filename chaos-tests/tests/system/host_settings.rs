@@ -24,7 +24,7 @@ fn settings_and_addresses_that_another_program_removes_come_back() {
 }
 
 #[test]
-fn builds_and_services_reach_out_from_an_ipv6_only_host() {
+fn containers_on_an_ipv6_only_host_reach_out_and_are_reached() {
     require_root!();
     let cluster = TestCluster::new(2);
     let [shell, router] = [1, 2].map(|number| terminal(cluster.host(number)));
@@ -38,12 +38,34 @@ fn builds_and_services_reach_out_from_an_ipv6_only_host() {
     host.ok(&["swarm", "init", "--advertise-addr", "2001:db8::1"]);
     let fetch = "nc -w 9 2001:db8:9::9 80";
     shell.write("Dockerfile", &format!("FROM busybox\nRUN {fetch} >/fetched"));
-    shell.write("compose.yaml", "services: {worker: {build: ., init: true, command: sleep 999}}");
+    let server = "init: true, command: 'httpd -f -p 0.0.0.0:80 -h /etc'";
+    shell.write(
+        "compose.yaml",
+        &format!(
+            "services:
+  worker: {{build: ., init: true, command: sleep 999}}
+  mesh: {{image: busybox, {server}, ports: ['8000:80']}}
+  host: {{image: busybox, {server}, ports: [{{published: 8001, target: 80, mode: host}}]}}"
+        ),
+    );
     shell.ok("skep up");
     shell.prints("skep exec worker cat /fetched", "internet");
     shell.prints(&format!("skep exec worker {fetch}"), "internet");
     // The application has not asked for IPv6, so its servers may only listen on IPv4.
     assert!(!shell.run("skep exec worker nslookup -type=aaaa worker").stdout.contains("Address: fd"));
+    shell.ok("skep run -d --init -p 8002:80 busybox httpd -f -p 0.0.0.0:80 -h /etc");
+    let answers =
+        "for port in 8000 8001 8002; do curl -gsm 2 -o /dev/null -w '%{http_code} ' [2001:db8::1]:$port/hosts; done";
+    router.awaits(answers, "200 200 200");
+
+    // After a boot, the router may advertise itself later than the daemon starts.
+    host.stop_daemon();
+    shell.ok("ip -6 route delete default");
+    host.start_daemon();
+    shell.ok("ip -6 route add default via 2001:db8::2");
+    shell.prints(&format!("skep run --rm busybox {fetch}"), "internet");
+    router.awaits(answers, "200 200 200");
+    shell.awaits("skep why", "No problems");
 }
 
 #[test]

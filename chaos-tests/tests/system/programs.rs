@@ -73,6 +73,9 @@ fn tasks_get_the_least_used_gpus_of_the_node_that_has_some() {
     worker.prints(used, "GPU=0 GPU=0 GPU=1");
     worker.prints("skep run --rm --gpus 1 busybox env", "GPU=1");
     worker.prints("skep run --rm --gpus device=0 busybox env", "GPU=0");
+    // Compose creates all containers before it starts them.
+    worker.ok("for name in first second; do skep create --name $name --gpus 1 busybox env; done");
+    worker.prints("for name in first second; do skep start -a $name; done | grep GPU= | xargs", "GPU=1 GPU=0");
     worker.fails("skep run --rm --gpus 3 busybox true", "does not have 3 × nvidia.com/gpu");
 }
 
@@ -150,4 +153,60 @@ fn status_names_outdated_images_and_one_command_deploys_the_new_ones() {
     shell.awaits(status, "run 'skep git retry --refresh -p blog'");
     clone.ok("skep git retry --refresh -p blog");
     clone.awaits(versions, "VERSION=2 VERSION=2");
+}
+
+#[test]
+fn refresh_keeps_own_bases_and_lasts_through_a_build_on_another_manager() {
+    require_root!();
+    let cluster = TestCluster::new(3);
+    let [first, second, publisher] = [1, 2, 3].map(|number| cluster.host(number));
+    first.start_registry();
+    cluster.hosts().for_each(|host| host.start_daemon_with(&["--insecure-registry", "10.77.0.1:5000"]));
+    cluster.hosts().for_each(Host::import_busybox);
+    first.ok(&["swarm", "init", "--advertise-addr", first.addr()]);
+    second.ok(&["swarm", "join", "--token", first.ok(&["swarm", "join-token", "-q", "manager"]).trim(), first.addr()]);
+    let build = |name: &str, version: &str| {
+        format!("printf 'FROM busybox\\nENV VERSION={version}\\n' | skep build -q -t 10.77.0.1:5000/{name} -")
+    };
+    let publish =
+        |name, version| terminal(publisher).ok(&format!("{}; skep push 10.77.0.1:5000/{name}", build(name, version)));
+    let [shell, elsewhere] = [first, second].map(|host| Terminal::new(host, first.dir().join("shop")));
+    let rest = format!("init: true, command: sleep 999, deploy: {{{QUICK_UPDATE}}}");
+    shell.write("compose.yaml", &format!("services: {{web: {{build: ., {rest}}}}}"));
+    shell.write(".env.staging", "");
+    let version = "skep exec shop-staging_web env";
+
+    publish("base:1", "1");
+    shell.write("Dockerfile", "FROM 10.77.0.1:5000/base:1\nENV CODE=1");
+    elsewhere.ok("skep up --env staging; skep settings --image-check-interval 1s");
+    publish("base:1", "2");
+    shell.awaits("skep status | tr -s '[:space:]' ' '", "'skep up --refresh --env=staging'");
+    shell.prints(&format!("skep up --refresh --env=staging; {version}"), "VERSION=2");
+    shell.write("Dockerfile", "FROM 10.77.0.1:5000/base:1\nENV CODE=2");
+    elsewhere.prints(&format!("skep up --env staging; {version}"), "VERSION=2");
+
+    publish("acme:1", "stranger");
+    shell.write("Dockerfile", "FROM 10.77.0.1:5000/acme:1");
+    shell.prints(&format!("{}; skep up --refresh --env staging; {version}", build("acme:1", "own")), "VERSION=own");
+}
+
+#[test]
+fn port_that_is_bound_to_one_network_stays_closed_in_another() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    cluster.host(1).import_busybox();
+    let shell = terminal(cluster.host(1));
+    let serve = "back=$$(ip -o address | grep -o 172.30.0.[0-9]* | head -1); httpd -h /etc -p $$back:9999; httpd -f -h /etc -p $$back:80";
+    shell.write(
+        "compose.yaml",
+        &format!(
+            "services:
+  app: {{{SERVER}, command: [sh, -c, '{serve}'], networks: [a_front, z_back], ports: [{{published: 8080, target: 80, mode: host}}]}}
+  peer: {{{SERVER}, command: sleep 999, networks: [a_front]}}
+networks: {{a_front: {{}}, z_back: {{internal: true, ipam: {{config: [{{subnet: 172.30.0.0/24}}]}}}}}}"
+        ),
+    );
+    shell.ok("skep up");
+    shell.awaits("curl -s 10.77.0.1:8080/hosts", "localhost");
+    shell.fails("skep exec peer wget -qO- app:9999/hosts", "refused");
 }

@@ -248,11 +248,25 @@ impl ProjectSelectionArgs {
         args: &RolloutArgs,
         project: &ComposeProject,
     ) -> anyhow::Result<RolloutOptions> {
-        let Some(commit) = &self.git_commit else { return args.options(Some(&project.dir)) };
+        let Some(commit) = &self.git_commit else {
+            let mut options = args.options(Some(&project.dir))?;
+            options.origin.selection = self.words();
+            return Ok(options);
+        };
         let mut options = args.options(None)?;
         options.origin.commit.clone_from(commit);
         options.origin.subject.clone_from(&self.git_subject);
         Ok(options)
+    }
+
+    /// Returns these options as words of a command line.
+    fn words(&self) -> Vec<String> {
+        let files = self.file.iter().map(|path| format!("--file={}", path.display()));
+        let name = self.names.project_name.iter().map(|name| format!("--project-name={name}"));
+        let environment = self.names.env.iter().map(|name| format!("--env={name}"));
+        let env_files = self.project.env_file.iter().map(|path| format!("--env-file={}", path.display()));
+        let profiles = self.project.profile.iter().map(|name| format!("--profile={name}"));
+        files.chain(name).chain(environment).chain(env_files).chain(profiles).collect()
     }
 }
 

@@ -257,5 +257,6 @@ pub(crate) fn origin(dir: Option<&Path>) -> Origin {
         user: format!("{user}@{}", host.to_string_lossy()),
         commit: git(&["describe", "--always", "--dirty", "--abbrev=12", "--exclude=*"]).unwrap_or_default(),
         subject: format!("{:.100}", git(&["log", "-1", "--no-show-signature", "--format=%s"]).unwrap_or_default()),
+        selection: Vec::new(),
     }
 }

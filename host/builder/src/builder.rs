@@ -18,7 +18,7 @@ use skep_images::builtin::is_builtin;
 use skep_images::credentials::RegistryAccess;
 use skep_images::digest::Digest;
 use skep_images::store::{BaseImage, ConfigBlob, HistoryEntry, Image};
-use skep_images::{Platform, normalize};
+use skep_images::{Platform, Recipient, normalize};
 use tokio::sync::{mpsc, watch};
 
 use crate::cache::cache_key;
@@ -137,11 +137,9 @@ impl StageBuilder {
             set_env(&mut config_builder.config.env, "PATH", PATH);
         }
         let name = if let Some(NamedContext::Image(other)) = named { other } else { name };
-        let is_from_registry =
-            !name.contains('@') && image.published_in(&skep_images::repository(name)).next().is_some();
         Ok(StageState {
             config_builder,
-            base: is_from_registry
+            base: (!name.contains('@') && is_from_registry(name, &image))
                 .then(|| BaseImage { tag: skep_images::with_default_tag(name), id: image.id.clone() }),
             layers: image.layers.clone(),
             history: blob.map(|blob| blob.history).unwrap_or_default(),
@@ -167,35 +165,36 @@ impl StageBuilder {
             .unwrap_or_default();
         let image = match self.plan.local_image(name, platform) {
             // An ID names the result of another build, which no registry has.
-            Some(image) if !self.plan.options.pull || is_builtin(name) || image.id.as_str() == name => image,
-            _ => {
-                let full = normalize(name).unwrap_or_default();
-                let registry = full.split('/').next().unwrap_or_default();
-                let credentials = self.plan.options.client.credentials(registry).await;
-                let access = RegistryAccess { credentials, rules: self.plan.rights.address_rules() };
-                let (progress, mut messages) = mpsc::channel(64);
-                let drain = async { while messages.recv().await.is_some() {} };
-                let pulled = async {
-                    let pulled = self.plan.engine.images().pull(recipient, name, platform, &access, &progress).await;
-                    drop(progress);
-                    pulled
-                };
-                match tokio::join!(pulled, drain).0 {
-                    Ok(image) => {
-                        self.plan.remember_pull(name, platform, &image)?;
-                        image
-                    }
-                    // No registry has a newer version of an image that was built here.
-                    Err(error) => {
-                        let is_own =
-                            |image: &Image| image.published_in(&skep_images::repository(name)).next().is_none();
-                        self.plan.local_image(name, platform).filter(is_own).ok_or(error)?
-                    }
-                }
+            Some(image) if is_builtin(name) || image.id.as_str() == name => image,
+            // A stranger may have published an image under the name of one that was made here.
+            Some(image) if self.plan.options.is_for_application && !is_from_registry(name, &image) => image,
+            Some(_) if self.plan.options.pull => self.pull(recipient, name, platform).await?,
+            // Another node may have a newer base, and have built the running release on it.
+            Some(image) if self.plan.options.has_deployed_other_base(name, &image) => {
+                self.pull(recipient, name, platform).await.unwrap_or(image)
             }
+            Some(image) => image,
+            None => self.pull(recipient, name, platform).await?,
         };
         self.plan.options.steps.lease(&self.plan.engine, &image.id);
         self.plan.options.steps.record_material(name, &image);
+        Ok(image)
+    }
+
+    async fn pull(&self, recipient: Recipient, name: &str, platform: Option<&Platform>) -> Result<Image, BuildError> {
+        let full = normalize(name).unwrap_or_default();
+        let registry = full.split('/').next().unwrap_or_default();
+        let credentials = self.plan.options.client.credentials(registry).await;
+        let access = RegistryAccess { credentials, rules: self.plan.rights.address_rules() };
+        let (progress, mut messages) = mpsc::channel(64);
+        let drain = async { while messages.recv().await.is_some() {} };
+        let pulled = async {
+            let pulled = self.plan.engine.images().pull(recipient, name, platform, &access, &progress).await;
+            drop(progress);
+            pulled
+        };
+        let image = tokio::join!(pulled, drain).0?;
+        self.plan.remember_pull(name, platform, &image)?;
         Ok(image)
     }
 
@@ -333,4 +332,9 @@ impl StageBuilder {
             ..HistoryEntry::default()
         });
     }
+}
+
+/// Returns whether the repository of `name` is known to have `image`.
+fn is_from_registry(name: &str, image: &Image) -> bool {
+    image.published_in(&skep_images::repository(name)).next().is_some()
 }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use skep_dockerfile::sources::{ContextSources, context_name};
 use skep_engine::{NetworkMode, ResourceLimits};
 use skep_images::Platform;
+use skep_images::store::{BaseImage, Image};
 use skep_model::container::Ulimit;
 
 use crate::cache::BuildRecord;
@@ -36,6 +37,8 @@ pub struct BuildOptions {
     pub embeds_cache: bool,
     /// Whether to pull base images even if they exist locally.
     pub pull: bool,
+    /// The bases of the images that the application runs.
+    pub deployed_bases: Vec<BaseImage>,
     /// The target platform. By default, the platform of this host.
     pub platform: Option<Platform>,
     pub network: NetworkMode,
@@ -66,6 +69,13 @@ pub struct BuildOptions {
 }
 
 impl BuildOptions {
+    /// Returns whether the application runs on a base called `name`, but not on `local`.
+    pub(super) fn has_deployed_other_base(&self, name: &str, local: &Image) -> bool {
+        let tag = skep_images::with_default_tag(name);
+        let mut deployed = self.deployed_bases.iter().filter(|base| base.tag == tag).peekable();
+        deployed.peek().is_some() && deployed.all(|base| base.id != local.id)
+    }
+
     /// Returns the context that replaces a stage or an image.
     pub(super) fn context(&self, name: &str) -> Option<&NamedContext> {
         self.contexts.iter().find(|(key, _)| context_name(key) == context_name(name)).map(|(_, context)| context)

@@ -47,7 +47,6 @@ pub use engine::{
     ImageHistoryEntry, Images, InputWriter, LoadedImages, LocalNetworkSpec, MountedLayers, NetworkRef, Networks,
     OutputReader, PathStat, RemoveOptions, VolumeCopies, Volumes, WriteHold, is_docker_socket, parse_link,
 };
-pub use skep_host_net::is_ipv6_only;
 pub use skep_local_net::{
     AddressPool, BridgeConfig, ClusterPorts, ConnectParams, DEFAULT_NETWORK, Endpoint, EndpointSpec, HOST_BINDING,
     HostRoutes, INTERFACE_NAME, Ipv4Subnet, Ipv6Subnet, LocalNetwork, MTU, MacAddress, NetworkProvider, Parent,

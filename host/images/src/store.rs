@@ -346,6 +346,13 @@ impl ImageStore {
         read_verified(&self.config_path(id), id)
     }
 
+    /// Returns the image from a registry on which Skep's builder has built the image `id`.
+    pub fn base_of(&self, id: &Digest) -> Option<BaseImage> {
+        let config: ConfigBlob = serde_json::from_slice(&self.config_blob(id).ok()?).ok()?;
+        // A deployer can load an image with any content.
+        config.base.filter(|base| crate::normalize(&base.tag).is_some())
+    }
+
     fn config_path(&self, id: &Digest) -> PathBuf {
         self.dir.join("configs").join(id.hex())
     }

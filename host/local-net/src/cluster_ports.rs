@@ -19,7 +19,7 @@ use skep_host_net::nftables::{
 };
 
 use crate::firewall_updates::WrittenRules;
-use crate::{LocalNetwork, LocalNetworks};
+use crate::{LocalNetwork, LocalNetworks, PublishedPort};
 
 /// The name of the tables.
 pub(super) const TABLE: &str = "skep_cluster";
@@ -37,6 +37,9 @@ pub struct ClusterPorts {
     pub nodes: BTreeSet<IpAddr>,
     /// The addresses and TCP ports of the managers.
     pub managers: BTreeSet<(IpAddr, u16)>,
+    /// The ports of the routing mesh whose IPv6 clients the proxy process passes on over IPv4. Containers may reach these.
+    #[serde(default)]
+    pub relayed: Vec<PublishedPort>,
 }
 
 impl LocalNetworks {
@@ -52,7 +55,12 @@ impl LocalNetworks {
         if ports.is_none() && self.cluster_ports().is_none() {
             return Ok(());
         }
+        let relayed = self.cluster_ports().unwrap_or_default().relayed;
         self.cluster_ports.lock().expect("no thread panics while holding the lock").clone_from(&ports);
+        if relayed != self.cluster_ports().unwrap_or_default().relayed {
+            let (networks, leases) = (self.list().into_iter().map(|it| (it.id.clone(), it)), self.leases().clone());
+            self.set_port_proxy(&networks.collect(), &leases).await;
+        }
         self.write_cluster_tables(&mut written).await?;
         let dir = self.dir.clone();
         tokio::task::spawn_blocking(move || save(&dir, ports.as_ref())).await.map_err(io::Error::other)?

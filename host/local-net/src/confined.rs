@@ -6,9 +6,6 @@
 
 use std::io;
 
-use skep_host_net::is_ipv6_only;
-use skep_ip::SubnetV6;
-
 use crate::local::{CONFINED_NETWORK, DEFAULT_NETWORK, HOST_SOURCE, Ipv4Subnet, Ipv6Subnet, LocalNetwork, MTU};
 use crate::subnets::HostRoutes;
 use crate::{LocalNetworks, records};
@@ -32,7 +29,7 @@ impl LocalNetworks {
         let network = LocalNetwork {
             device: CONFINED_NETWORK.to_owned(),
             has_automatic_subnet: true,
-            v6: is_ipv6_only().then(|| Ipv6Subnet::new(SubnetV6::unique_local(), None)),
+            v6: Ipv6Subnet::for_egress(CONFINED_NETWORK).filter(|_| self.is_ipv6_only),
             icc_disabled: true,
             options,
             ..LocalNetwork::new(CONFINED_NETWORK, Some(Ipv4Subnet::new(subnet)))

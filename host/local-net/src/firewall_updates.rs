@@ -101,10 +101,15 @@ impl LocalNetworks {
         self.set_port_proxy(&networks, &leases).await;
     }
 
-    async fn set_port_proxy(&self, networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<String, AddressLease>) {
+    pub(super) async fn set_port_proxy(
+        &self,
+        networks: &BTreeMap<String, LocalNetwork>,
+        leases: &BTreeMap<String, AddressLease>,
+    ) {
         // An empty set stops a proxy that was started before the configuration changed.
-        let forwards =
+        let mut forwards =
             if self.has_port_proxy { forwarder::forwards(networks, leases, has_ipv6()) } else { BTreeSet::new() };
+        forwards.extend(self.cluster_ports().unwrap_or_default().relayed.iter().map(forwarder::to_mesh));
         self.forwarder.set(forwards).await;
     }
 }

@@ -225,9 +225,9 @@ pub(super) fn forwards(
         let nat = |network: &String, key: &str| external(network).is_some_and(|network| network.is_translated(key));
         let endpoints = || lease.endpoints.iter();
         let v4 = endpoints().find_map(|endpoint| endpoint.address.filter(|_| nat(&endpoint.network, GATEWAY_MODE)));
-        let v6 =
-            endpoints().find_map(|endpoint| endpoint.address_v6.filter(|_| nat(&endpoint.network, GATEWAY_MODE_V6)));
-        let has_v6 = endpoints().any(|endpoint| endpoint.address_v6.is_some());
+        let v6 = endpoints()
+            .find_map(|endpoint| endpoint.public_address_v6().filter(|_| nat(&endpoint.network, GATEWAY_MODE_V6)));
+        let has_v6 = endpoints().any(|endpoint| endpoint.public_address_v6().is_some());
         for port in &lease.ports {
             for at in host_addresses(port, has_ipv6) {
                 let to = match lease.forward_address {
@@ -251,6 +251,16 @@ pub(super) fn forwards(
         }
     }
     forwards
+}
+
+/// Returns the forward that passes the IPv6 clients of a port on to the routing mesh, over IPv4.
+pub(super) fn to_mesh(port: &PublishedPort) -> Forward {
+    Forward {
+        protocol: port.protocol,
+        at: SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port.host_port),
+        to: SocketAddr::new(skep_host_net::firewall::MESH_ADDRESS.into(), port.host_port),
+        allowed_clients: port.allowed_clients.clone(),
+    }
 }
 
 /// Returns the host addresses on which a port is published.

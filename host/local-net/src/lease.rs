@@ -58,6 +58,13 @@ pub(crate) struct LeasedEndpoint {
     pub(crate) gateway_priority: i64,
 }
 
+impl LeasedEndpoint {
+    /// Returns the IPv6 address to which published ports lead, if there is one.
+    pub(crate) fn public_address_v6(&self) -> Option<Ipv6Addr> {
+        self.address_v6.filter(|&address| !skep_host_net::is_only_for_egress(address))
+    }
+}
+
 /// Returns the IPv4 addresses of all containers in a network.
 pub(crate) fn taken_addresses(leases: &BTreeMap<String, AddressLease>, network: &str) -> BTreeSet<Ipv4Addr> {
     let endpoints = leases.values().flat_map(|lease| &lease.endpoints);

@@ -104,6 +104,7 @@ pub struct LocalNetworks {
     /// The changes by other programs that the daemon has undone, each with the time of its last repair.
     repairs: Mutex<BTreeMap<String, SystemTime>>,
     opens_firewalls: bool,
+    is_ipv6_only: bool,
     /// The interface indexes of the bridges that were set up since the daemon's start, by network
     /// id.
     indexes: tokio::sync::Mutex<BTreeMap<String, u32>>,
@@ -149,6 +150,7 @@ impl LocalNetworks {
             closed_web_ports: Mutex::default(),
             repairs: Mutex::default(),
             opens_firewalls: config.opens_firewalls,
+            is_ipv6_only: config.is_ipv6_only,
             indexes: tokio::sync::Mutex::default(),
             rules: tokio::sync::Mutex::default(),
             names: tokio::sync::Mutex::default(),

@@ -73,6 +73,8 @@ pub struct BridgeConfig {
     /// Whether to add rules to other firewalls on the host, such as firewalld, that allow the
     /// traffic of containers.
     pub opens_firewalls: bool,
+    /// Whether containers need IPv6 to reach the internet.
+    pub is_ipv6_only: bool,
 }
 
 impl Default for BridgeConfig {
@@ -87,6 +89,7 @@ impl Default for BridgeConfig {
             icc_disabled: false,
             options: BTreeMap::new(),
             opens_firewalls: true,
+            is_ipv6_only: false,
         }
     }
 }
@@ -239,6 +242,14 @@ pub struct Ipv6Subnet {
 }
 
 impl Ipv6Subnet {
+    /// Returns the subnet with which the default or the confined network reaches the internet from an IPv6-only host.
+    pub(crate) fn for_egress(network: &str) -> Option<Self> {
+        let [first, second, third] = skep_host_net::EGRESS_PREFIX;
+        // The overlay networks have number 0.
+        let number = if network == DEFAULT_NETWORK { 1 } else { 2 };
+        SubnetV6::new(Ipv6Addr::new(first, second, third, number, 0, 0, 0, 0), 64).map(|it| Self::new(it, None))
+    }
+
     /// Returns the configuration of a subnet. The default gateway is the second address, as the
     /// first one is the anycast address of the routers.
     #[must_use]

@@ -7,7 +7,8 @@ use skep_errors::with_causes;
 use skep_host_files::disk;
 use skep_ip::Subnet;
 
-use crate::{AddressPool, BridgeConfig, DEFAULT_NETWORK, Ipv4Subnet, LocalNetwork};
+use crate::local::CONFINED_NETWORK;
+use crate::{AddressPool, BridgeConfig, DEFAULT_NETWORK, Ipv4Subnet, Ipv6Subnet, LocalNetwork};
 
 /// Returns the default network and the networks with a record in `dir`. Changes nothing.
 ///
@@ -20,10 +21,14 @@ pub fn load_networks(config: &BridgeConfig, pools: &[AddressPool], dir: &Path) -
     let record = networks.extract_if(.., |network| network.id == DEFAULT_NETWORK).last();
     let is_in_pools = |v4: &Ipv4Subnet| pools.iter().any(|pool| pool.base.contains(v4.gateway));
     let moved = record.and_then(|record| record.v4).filter(|v4| config.has_automatic_subnet && is_in_pools(v4));
+    let egress = |id| Ipv6Subnet::for_egress(id).filter(|_| config.is_ipv6_only);
+    if let Some(confined) = networks.iter_mut().find(|network| network.id == CONFINED_NETWORK) {
+        confined.v6 = egress(CONFINED_NETWORK);
+    }
     networks.push(LocalNetwork {
         device: config.name.clone(),
         has_automatic_subnet: config.has_automatic_subnet,
-        v6: config.v6.clone(),
+        v6: config.v6.clone().or_else(|| egress(DEFAULT_NETWORK)),
         icc_disabled: config.icc_disabled,
         options: config.options.clone(),
         ..LocalNetwork::new(DEFAULT_NETWORK, Some(moved.unwrap_or(configured)))

@@ -332,8 +332,10 @@ pub(super) fn published_v6(
     let mut published = PortRules::default();
     for lease in leases.values() {
         let external = |network: &str| networks.get(network).filter(|network| !network.internal);
-        let own =
-            lease.endpoints.iter().find_map(|endpoint| Some((external(&endpoint.network)?, endpoint.address_v6?)));
+        let own = lease
+            .endpoints
+            .iter()
+            .find_map(|endpoint| Some((external(&endpoint.network)?, endpoint.public_address_v6()?)));
         let Some((network, address)) = own else { continue };
         if network.gateway_mode(GATEWAY_MODE_V6) == GatewayMode::Routed {
             published.opened.extend(accept_rules(address.into(), &lease.ports));

@@ -88,11 +88,12 @@ impl HostLink {
     }
 
     fn ensure_settings(&self) -> io::Result<Vec<String>> {
+        let of_device = |name| format!("net/ipv4/conf/{}/{name}", self.device);
         // A process of the host that connects to a published port may have the source address 127.0.0.1.
         let mut settings =
-            vec![(FORWARDING.to_owned(), "1"), (format!("net/ipv4/conf/{}/route_localnet", self.device), "1")];
+            vec![(FORWARDING.to_owned(), "1"), (of_device("forwarding"), "1"), (of_device("route_localnet"), "1")];
         if self.has_asymmetric_routes {
-            settings.push((format!("net/ipv4/conf/{}/rp_filter", self.device), "2"));
+            settings.push((of_device("rp_filter"), "2"));
         }
 
         let mut differences = Vec::new();

@@ -17,16 +17,38 @@ pub fn has_ipv6() -> bool {
     Path::new(SETTINGS).exists()
 }
 
-/// Returns whether the calling thread's namespace has a default route for IPv6, but none for IPv4.
+/// The first 48 bits of the addresses that containers only have to reach the internet from an IPv6-only host. Their programs
+/// have not asked for IPv6, and may only listen on IPv4. So DNS does not list these addresses, and no published port leads to them.
+pub const EGRESS_PREFIX: [u16; 3] = [0xfd73, 0x6b65, 0x7078];
+
+/// Returns whether an address begins with [`EGRESS_PREFIX`].
 #[must_use]
-pub fn is_ipv6_only() -> bool {
+pub fn is_only_for_egress(address: Ipv6Addr) -> bool {
+    address.segments().starts_with(&EGRESS_PREFIX)
+}
+
+/// Returns whether the calling thread's namespace has a default route for IPv6, but none for IPv4.
+///
+/// During a boot, the routes may not be there yet. The last answer then counts, for which the file `marker` exists or not.
+#[must_use]
+pub fn is_ipv6_only(marker: &Path) -> bool {
     let read = |name| fs::read_to_string(format!("/proc/thread-self/net/{name}")).unwrap_or_default();
     // The columns of `route` are the interface, the destination, five others and the mask.
     let is_default_v4 = |line: &str| line.split_whitespace().nth(7) == Some("00000000");
     // Those of `ipv6_route` begin with the destination and its prefix length, and end with the interface. The kernel's own
     // default route leads to `lo`, and rejects all packets.
     let is_default_v6 = |line: &str| line.split_whitespace().nth(1) == Some("00") && !line.ends_with(" lo");
-    !read("route").lines().any(is_default_v4) && read("ipv6_route").lines().any(is_default_v6)
+
+    // Ignore errors: without the file, only a start without any route gets the wrong answer.
+    if read("route").lines().any(is_default_v4) {
+        drop(fs::remove_file(marker));
+        return false;
+    }
+    if read("ipv6_route").lines().any(is_default_v6) {
+        drop(fs::write(marker, ""));
+        return true;
+    }
+    marker.exists()
 }
 
 /// Enables IPv6 on an interface in the calling thread's namespace. Router advertisements are

@@ -9,7 +9,8 @@ use crate::firewall::{FIREWALLD, foreign_chains, iptables_programs, run};
 use crate::nfnetlink::PacketFilter;
 
 const PORTS: [u16; 2] = [80, 443];
-const OPEN_IN_FIREWALLD: &str = "firewall-cmd --permanent --add-service={http,https} && firewall-cmd --reload";
+const OPEN_IN_FIREWALLD: &str =
+    "firewall-cmd --permanent --add-service=http --add-service=https && firewall-cmd --reload";
 const OPEN_IN_UFW: &str = "ufw allow 80,443/tcp";
 
 /// Returns the command that opens the ports, if a firewall allows neither of them for any client.
@@ -55,7 +56,10 @@ fn is_closed_in_ufw(rules: &str) -> bool {
         // A rule for all ports of some clients is usually for the other nodes.
         ports.map_or_else(|| !rule.contains(" -s "), |ports| ports.split(',').any(includes_port))
     };
-    let mut own = rules.lines().filter(|rule| rule.starts_with("-A ufw-user-input ") && rule.contains("-j "));
+    let mut own = rules.lines().filter(|rule| {
+        let is_accepted = rule.contains("-j ACCEPT") || rule.contains("-j ufw-user-limit-accept");
+        rule.starts_with("-A ufw-user-input ") && is_accepted && !rule.contains("-p udp")
+    });
     rules.contains("-P INPUT DROP") && rules.contains("-N ufw-user-input") && !own.any(allows)
 }
 
@@ -98,6 +102,8 @@ mod tests {
         for (rule, is_closed) in [
             ("-p tcp -m tcp --dport 22", true),
             ("-s 10.0.0.0/24", true),
+            ("-p udp -m udp --dport 443", true),
+            ("-p tcp -m tcp --dport 80 -j DROP\n-A ufw-user-input -p tcp -m tcp --dport 22", true),
             ("-p tcp -m multiport --dports 80,443", false),
             ("-s 192.0.2.0/24 -p tcp -m tcp --dport 443", false),
             ("-i tailscale0", false),

@@ -35,6 +35,17 @@ pub const PRIVATE: [(IpAddr, u8); 13] = [
     v6(0x8000, 1),
 ];
 
+/// The subnet through which IPv6-only hosts reach IPv4 addresses (RFC 6052).
+pub const NAT64: (IpAddr, u8) = (IpAddr::V6(NAT64_BASE), 96);
+const NAT64_BASE: Ipv6Addr = Ipv6Addr::new(0x64, 0xff9b, 0, 0, 0, 0, 0, 0);
+
+/// Returns the part of [`NAT64`] that leads to a subnet, or `None` if that is an IPv6 subnet.
+#[must_use]
+pub fn through_nat64((address, prefix_len): (IpAddr, u8)) -> Option<(IpAddr, u8)> {
+    let IpAddr::V4(address) = address else { return None };
+    Some((Ipv6Addr::from_bits(NAT64_BASE.to_bits() | u128::from(address.to_bits())).into(), NAT64.1 + prefix_len))
+}
+
 const fn v4(first_byte: u8, second_byte: u8, prefix_len: u8) -> (IpAddr, u8) {
     (IpAddr::V4(Ipv4Addr::new(first_byte, second_byte, 0, 0)), prefix_len)
 }
@@ -66,9 +77,15 @@ pub enum ForbiddenAddress {
 }
 
 impl AddressRules {
-    /// Fails if the rules forbid an address. `::ffff:a.b.c.d` counts as an IPv4 address.
+    /// Fails if the rules forbid an address. `::ffff:a.b.c.d` and `64:ff9b::a.b.c.d` count as IPv4 addresses.
     pub fn check(&self, address: IpAddr) -> Result<(), ForbiddenAddress> {
-        let address = address.to_canonical();
+        let address = match address {
+            IpAddr::V6(translated) if contains(NAT64, address) => {
+                let [.., a, b, c, d] = translated.octets();
+                IpAddr::from([a, b, c, d])
+            }
+            _ => address.to_canonical(),
+        };
         let is_in = |subnets: &[(IpAddr, u8)]| subnets.iter().any(|&subnet| contains(subnet, address));
         match self {
             Self::Any => Ok(()),
@@ -105,6 +122,8 @@ mod tests {
         for (address, expected) in [
             ("203.0.113.2", [true, true]),
             ("2001:db8::1", [true, true]),
+            ("64:ff9b::203.0.113.2", [true, true]),
+            ("64:ff9b::10.2.2.3", [true, false]),
             ("10.1.2.3", [true, true]),
             ("10.2.2.3", [true, false]),
             ("203.0.113.1", [true, false]),

@@ -317,6 +317,9 @@ pub struct Origin {
     /// The first line of the commit's message.
     #[added]
     pub subject: String,
+    /// The options of `skep up` that have selected the files and the application, such as `--env=staging`.
+    #[added]
+    pub selection: Vec<String>,
 }
 
 /// The command that created a release.

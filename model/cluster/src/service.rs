@@ -524,7 +524,7 @@ impl ServiceSpec {
                         .to_owned()
                 }
                 Ok(_) => continue,
-                Err(error) => format!("ip {:?}: {error}", network.driver_opts.get(ADDRESS_OPTION)),
+                Err(error) => format!("ip {:?}: {error}", network.driver_opts[ADDRESS_OPTION]),
             };
             return Err(ServiceSpecError::Invalid(format!("network {}: {wrong}", network.target)));
         }

@@ -151,8 +151,7 @@ fn bridge(args: &DaemonArgs, file: &ConfigFile, pools: &[AddressPool], problems:
         bridge.options.insert(HOST_BINDING.into(), ip.clone());
     }
     let fixed_v6 = args.fixed_cidr_v6.as_ref().or(file.fixed_cidr_v6.as_ref());
-    // Without IPv6, builds and containers on an IPv6-only host would not reach the internet.
-    if args.ipv6.or(file.ipv6).unwrap_or_else(skep_engine::is_ipv6_only) {
+    if args.ipv6.or(file.ipv6).unwrap_or(false) {
         match fixed_v6.map_or_else(|| Ok(machine_ipv6_subnet()), |text| text.parse::<SubnetV6>()) {
             Ok(subnet) => bridge.v6 = Some(Ipv6Subnet::new(subnet, None)),
             Err(error) => problems.push(format!("fixed-cidr-v6: {error}")),

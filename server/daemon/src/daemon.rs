@@ -42,6 +42,7 @@ fn engine_config(config: &DaemonConfig, api_sockets: Vec<PathBuf>) -> anyhow::Re
     engine.log = config.log.clone();
     engine.runtime = config.runtimes.get(&config.default_runtime).cloned();
     engine.bridge = config.networks.bridge.clone();
+    engine.bridge.is_ipv6_only = skep_host_net::is_ipv6_only(&config.data_root.join("ipv6-only"));
     engine.userland_proxy = config.networks.userland_proxy;
     engine.pools.clone_from(&config.networks.pools);
     engine.host_gateways.clone_from(&config.networks.host_gateways);

@@ -377,6 +377,7 @@ async fn read_options(
         skep_images::normalize_new_tag(tag).map_err(ApiError::bad_request)?;
     }
     options.is_for_application = order.is_some();
+    options.deployed_bases = order.map(|order| order.deployed_bases.clone()).unwrap_or_default();
     let rights = order.map_or(BuildRights::Root(skep_builder::RootRights), |order| order.rights(&state.engine));
     rights.check_options(&options).map_err(ApiError::forbidden)?;
     Ok((rights, options))

@@ -55,6 +55,15 @@ impl FromRequestParts<Arc<DaemonState>> for ImageScope {
 }
 
 impl ImageScope {
+    /// Returns the bases of the images that the application's services run. Managers have a copy of each image that was built.
+    pub(crate) fn deployed_bases(&self) -> Vec<skep_images::store::BaseImage> {
+        let Ok(application) = self.application() else { return Vec::new() };
+        let images = self.state.engine.images();
+        let services = self.tables.services.find(skep_raft_store::Key::Owner(application.owner()));
+        let deployed = services.filter_map(|service| images.variants(&service.spec.task_template.container.image).ok());
+        deployed.flatten().filter_map(|image| images.store().base_of(&image.id)).collect()
+    }
+
     /// Returns the scope of a caller. The name of the application may be empty.
     pub(crate) async fn of(state: &Arc<DaemonState>, caller: &Caller, application: &str) -> Result<Self, ApiError> {
         let tables = if caller.role() == Role::Admin && application.is_empty() {

@@ -363,8 +363,8 @@ impl ActiveNode {
         self.tasks.spawn(proxy.run(self.stop.clone()));
         let tests = skep_worker::test_node(self.engine.clone(), self.overlay.clone(), self.conditions.clone());
         self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(tests));
-        let peers = self.overlay.peers();
-        self.tasks.spawn(cluster_ports::protect(self.engine.clone(), self.state(), peers, self.stop.clone()));
+        let overlay = self.overlay.clone();
+        self.tasks.spawn(cluster_ports::protect(self.engine.clone(), self.state(), overlay, self.stop.clone()));
         self.bulk.set_work(Some(self.work.clone()));
         self.tasks.spawn(self.work.clone().run(self.stop.clone()));
         self.tasks.spawn(Self::follow_role(Arc::clone(self), self.wanted_role.subscribe()));

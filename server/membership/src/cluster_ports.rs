@@ -4,11 +4,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_engine::{ClusterPorts, Engine};
+use skep_engine::{ClusterPorts, Engine, PublishedPort};
 use skep_model::node_ports::NodePorts;
 use skep_model::overlay::Peer;
+use skep_model::port::PortConfig;
 use skep_model::with_causes;
-use tokio::sync::watch;
+use skep_overlay_net::Overlay;
 use tokio_util::sync::CancellationToken;
 
 use super::state::NodeStateFile;
@@ -16,14 +17,13 @@ use super::state::NodeStateFile;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Keeps the engine's list of the cluster's ports up to date until `stop` is cancelled.
-pub(super) async fn protect(
-    engine: Arc<Engine>,
-    state: NodeStateFile,
-    mut peers: watch::Receiver<Vec<Peer>>,
-    stop: CancellationToken,
-) {
+pub(super) async fn protect(engine: Arc<Engine>, state: NodeStateFile, overlay: Arc<Overlay>, stop: CancellationToken) {
+    let (mut peers, mut relayed) = (overlay.peers(), overlay.relayed_ports());
     while !stop.is_cancelled() {
-        let ports = cluster_ports(&state, &peers.borrow_and_update(), engine.networks().cluster_ports());
+        let mut ports = cluster_ports(&state, &peers.borrow_and_update(), engine.networks().cluster_ports());
+        if let Some(relayed) = &*relayed.borrow_and_update() {
+            ports.relayed = relayed.iter().map(published).collect();
+        }
         let applied = engine.networks().set_cluster_ports(Some(ports)).await;
         if let Err(error) = &applied {
             tracing::error!(
@@ -34,8 +34,20 @@ pub(super) async fn protect(
         tokio::select! {
             () = stop.cancelled() => {}
             Ok(()) = peers.changed() => {}
+            Ok(()) = relayed.changed() => {}
             () = tokio::time::sleep(RETRY_DELAY), if applied.is_err() => {}
         }
+    }
+}
+
+fn published(port: &PortConfig) -> PublishedPort {
+    PublishedPort {
+        protocol: port.protocol,
+        container_port: port.target_port,
+        host_ip: None,
+        host_port: port.published_port,
+        host_port_last: 0,
+        allowed_clients: port.allow.iter().map(|range| range.subnet()).collect(),
     }
 }
 

@@ -385,6 +385,7 @@ impl Swarm {
             program: self.engine.program().to_owned(),
             port: state.data_path_port,
             queues: self.config.queues,
+            is_ipv6_only: self.engine.networks().is_ipv6_only(),
         })?)
     }
 

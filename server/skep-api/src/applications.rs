@@ -360,7 +360,7 @@ fn dry_run(
 ) -> Result<(DryRun, api::Changes), ApiError> {
     let dry_run = applications::dry_run(tables, caller.principal(), deployment, now())?;
     let mut warnings = routes::port_warnings(tables, node, &dry_run.after);
-    warnings.extend(routes::firewall_warnings(tables, &dry_run.after));
+    warnings.extend(routes::firewall_warnings(&dry_run.tables, &dry_run.after));
     warnings.extend(dry_run.notes.warnings.iter().cloned());
     warnings.extend(services::warnings::trust_warnings(tables, &dry_run.tables));
     for wanted in &deployment.networks {

@@ -8,7 +8,7 @@ use skep_http::DaemonState;
 use skep_http::caller::now;
 use skep_images::credentials::RegistryAccess;
 use skep_images::digest::Digest;
-use skep_images::store::{BaseImage, ConfigBlob, Image};
+use skep_images::store::{BaseImage, Image};
 use skep_images::{Platform, familiar, repository};
 use skep_loops::Loop;
 use skep_manager::Manager;
@@ -89,7 +89,7 @@ impl ServiceCheck<'_> {
 
         // A new base only helps if the user builds the image.
         for image in local.iter().filter(|_| !is_published) {
-            let Some(BaseImage { tag, id }) = self.base_of(image) else { continue };
+            let Some(BaseImage { tag, id }) = self.state.engine.images().store().base_of(&image.id) else { continue };
             if self.image_id(&tag, &image.platform()).await? != id {
                 return Ok(Some(outdated(&tag, true)));
             }
@@ -117,20 +117,15 @@ impl ServiceCheck<'_> {
         Ok(false)
     }
 
+    /// Returns the platforms of the service's tasks. A job that has not run yet may run on any node.
     fn platforms(&self) -> Vec<Platform> {
-        let nodes =
-            self.tables.tasks_of_service(self.service.id).filter_map(|task| self.tables.nodes.get(task.node_id?));
-        let architectures = BTreeSet::from_iter(nodes.map(|node| node.description.architecture_alias()));
+        let tasks = self.tables.tasks_of_service(self.service.id);
+        let mut nodes = Vec::from_iter(tasks.filter_map(|task| self.tables.nodes.get(task.node_id?)));
+        if nodes.is_empty() {
+            nodes.extend(self.tables.nodes.iter());
+        }
+        let architectures = BTreeSet::from_iter(nodes.iter().map(|node| node.description.architecture_alias()));
         architectures.into_iter().filter_map(|name| Platform::parse_list(name).ok()?.pop()).collect()
-    }
-
-    fn base_of(&self, image: &Image) -> Option<BaseImage> {
-        let blob = self.state.engine.images().store().config_blob(&image.id).ok()?;
-        // A deployer can load an image with any content.
-        serde_json::from_slice::<ConfigBlob>(&blob)
-            .ok()?
-            .base
-            .filter(|base| skep_images::normalize(&base.tag).is_some())
     }
 
     async fn image_id(&self, name: &str, platform: &Platform) -> anyhow::Result<Digest> {

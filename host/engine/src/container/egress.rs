@@ -10,7 +10,7 @@ use std::path::Path;
 use skep_host_net::nfnetlink::{Batch, commit};
 use skep_host_net::nftables::{Expression, Family, Field, Hook, HookPoint, TCP, Table, UDP, Value};
 use skep_host_net::{Netns, has_ipv6};
-use skep_model::address_rules::PRIVATE;
+use skep_model::address_rules::{METADATA, NAT64, PRIVATE, through_nat64};
 use skep_model::budget::Budget;
 
 const DNS_PORT: u16 = 53;
@@ -53,6 +53,13 @@ fn table(family: Family, budget: &Budget, own: &OwnDestinations) -> Table {
                 Accept,
             ]
         }));
+    }
+
+    if family == Family::V6 {
+        let nodes = budget.blocked.iter().map(|&address| (address, 32));
+        let forbidden = PRIVATE.into_iter().chain(METADATA).chain(nodes).filter_map(through_nat64);
+        rules.extend(forbidden.map(|subnet| vec![to_subnet(subnet), Jump("refuse")]));
+        rules.push(vec![to_subnet(NAT64), Accept]);
     }
 
     let private = PRIVATE.into_iter().filter(|(address, _)| has_family(address));

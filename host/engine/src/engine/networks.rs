@@ -643,6 +643,12 @@ impl Networks {
         self.local.firewall_problems()
     }
 
+    /// Returns whether containers need IPv6 to reach the internet.
+    #[must_use]
+    pub fn is_ipv6_only(&self) -> bool {
+        self.config.bridge.is_ipv6_only
+    }
+
     /// Returns the command that opens the ports 80 and 443, if a firewall of the host blocks them for all clients.
     #[must_use]
     pub fn closed_web_ports(&self) -> Option<&'static str> {

@@ -4,17 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_model::application::ReleaseReason;
 use skep_model::cluster::OrchestrationConfig;
 use skep_model::image_check::{ImageCheck, OutdatedImage};
 use skep_model::list::shortened;
 use skep_model::problem::{Problem, ProblemKey, ProblemKind, ProblemSubject};
-use skep_model::{Cluster, Extensible, Service, ServiceId, Timestamp};
+use skep_model::{Application, Cluster, Extensible, Service, ServiceId, Timestamp};
 use skep_tables::{Tables, Transaction};
 
 use super::git::source_of;
 use crate::outcome::Outcome;
 use crate::plan::alert_events;
-use crate::queries::releases::release;
+use crate::queries::releases::{release, releases};
 
 /// The shortest time between two summaries for the receivers of alerts.
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -121,7 +122,7 @@ fn describe(tables: &Tables, findings: &[OutdatedImage]) -> Vec<String> {
         images.insert(format!("{role}{} (since {:.10})", found.tag, found.since.to_string()));
     }
     let sentences = groups.into_iter().map(|((name, remedy), images)| {
-        format!("{name} is behind the registry with {}. {remedy}", shortened(images.into_iter()).join(" and "))
+        format!("{name} is behind the registry with {}. {remedy}", shortened(images.into_iter()).join(", "))
     });
     shortened(sentences)
 }
@@ -134,8 +135,11 @@ fn remedy(tables: &Tables, service: &Service, found: &OutdatedImage) -> String {
         Some(application) if source_of(tables, application.id).is_some() => {
             format!("To update it, run 'skep git retry --refresh -p {}'", application.name)
         }
-        Some(_) if current.is_some_and(|current| current.spec.follows_compose) => {
-            "To update it, deploy it with 'skep up --refresh'".to_owned()
+        Some(application) if current.is_some_and(|current| current.spec.follows_compose) => {
+            match selection(tables, application) {
+                Some(options) => format!("To update it, deploy it with 'skep up --refresh{options}'"),
+                None => "To update it, add --refresh to the command that has deployed it".to_owned(),
+            }
         }
         _ if *is_base => "To update it, build its image with --pull, and deploy that".to_owned(),
         Some(application) => format!("To update it, run 'skep stack deploy -c FILE {}'", application.name),
@@ -146,4 +150,16 @@ fn remedy(tables: &Tables, service: &Service, found: &OutdatedImage) -> String {
             )
         }
     }
+}
+
+/// Returns the options with which `skep up` has last deployed an application, each after a space. Without them, the command
+/// might deploy production instead of staging. A deployer can report any text, so only plain options of these kinds count.
+fn selection(tables: &Tables, application: &Application) -> Option<String> {
+    const NAMES: [&str; 5] = ["--file", "--project-name", "--env", "--env-file", "--profile"];
+    let is_plain = |option: &String| {
+        let is_plain_character = |it: char| it.is_ascii_alphanumeric() || "-_./=".contains(it);
+        option.split_once('=').is_some_and(|(name, _)| NAMES.contains(&name)) && option.chars().all(is_plain_character)
+    };
+    let deployed = releases(tables, application).into_iter().rfind(|it| it.reason == ReleaseReason::Deployment)?;
+    deployed.origin.selection.iter().map(|option| is_plain(option).then(|| format!(" {option}"))).collect()
 }

@@ -7,6 +7,7 @@ use skep_builder::{BuildOptions, BuildRights, ConfinedClient, RootRights};
 use skep_engine::Engine;
 use skep_http::{ApiError, State};
 use skep_images::Recipient;
+use skep_images::store::BaseImage;
 use skep_manager_core::access::{preview_limits, registry_logins};
 use skep_manager_core::nodes::builds;
 use skep_model::Node;
@@ -33,6 +34,9 @@ pub(super) struct BuildOrder {
     pub(super) is_preview: bool,
     /// Present for the build of a deployer or of a preview.
     confinement: Option<Confinement>,
+    /// See [`BuildOptions::deployed_bases`].
+    #[serde(default)]
+    pub(super) deployed_bases: Vec<BaseImage>,
 }
 
 /// What a confined build may use. The node that builds knows neither users nor applications.
@@ -72,6 +76,7 @@ pub(super) fn order(scope: &ImageScope, application: &str) -> Option<BuildOrder>
     Some(BuildOrder {
         is_preview,
         confinement,
+        deployed_bases: scope.deployed_bases(),
         application: format!("{:.64}", owner.map_or(application, |owner| &owner.name)),
         parallel: settings.parallel.map_or(1, |count| count.get() as usize),
         memory_bytes: settings.memory.map(|size| size.0),

@@ -129,7 +129,7 @@ pub(crate) async fn create(
              specific platform was requested"
         ));
     }
-    let id = state.engine.containers().create(config)?;
+    let id = devices::create_with_devices(&state.engine, config)?;
     if let Err(error) = state.engine.files().fill_volumes(&id).await {
         let options = RemoveOptions { force: true, volumes: true };
         state.engine.containers().remove(&id, options).await?;
@@ -195,7 +195,6 @@ async fn container_config(
         let links = host.links.iter().map(|text| engine.containers().link(text));
         config.links = links.collect::<Result<_, _>>().map_err(ApiError::from)?;
     }
-    config.cdi_devices = devices::choose(engine, config.cdi_devices)?;
     config.image_id = image.id.into();
     config.requested = Some(Box::new(requested_settings(request)));
     Ok(config)

@@ -1,9 +1,10 @@
 //! Devices of a container: by path, by cgroup rule, and by CDI name.
 
 use std::path::Path;
+use std::sync::Mutex;
 
 use skep_api_types::container::{DeviceMapping, DeviceRequest};
-use skep_engine::{ContainerState, Engine, HostDevice, contains_device, is_cdi_name, is_device_rule};
+use skep_engine::{ContainerConfig, ContainerState, Engine, HostDevice, contains_device, is_cdi_name, is_device_rule};
 use skep_http::ApiError;
 use skep_model::device;
 
@@ -28,7 +29,7 @@ pub(super) fn device(mapping: DeviceMapping) -> Result<HostDevice, ApiError> {
     Ok(HostDevice { host_path, path, access })
 }
 
-/// Returns the CDI names that the requests stand for. [`choose`] replaces those for any device.
+/// Returns the CDI names that the requests stand for. [`create_with_devices`] replaces those for any device.
 pub(super) fn named(requests: Vec<DeviceRequest>) -> Result<Vec<String>, ApiError> {
     let mut names = Vec::new();
     for DeviceRequest { driver, count, device_ids, .. } in requests {
@@ -42,15 +43,24 @@ pub(super) fn named(requests: Vec<DeviceRequest>) -> Result<Vec<String>, ApiErro
     Ok(names)
 }
 
-/// Returns the devices of this host for the `requested` CDI names. Prefers GPUs that running containers do not use.
-pub(super) fn choose(engine: &Engine, requested: Vec<String>) -> Result<Vec<String>, ApiError> {
+/// Creates a container, after replacing its requests for CDI devices by devices of this host. Returns its ID.
+pub(super) fn create_with_devices(engine: &Engine, mut config: ContainerConfig) -> Result<String, ApiError> {
+    // Two containers that are created at the same time must not both see a GPU as unused.
+    static CHOOSING: Mutex<()> = Mutex::new(());
+    let _choosing = (!config.cdi_devices.is_empty()).then(|| CHOOSING.lock());
+    config.cdi_devices = choose(engine, config.cdi_devices)?;
+    Ok(engine.containers().create(config)?)
+}
+
+/// Returns the devices of this host for the `requested` CDI names. Prefers GPUs that other containers do not use.
+fn choose(engine: &Engine, requested: Vec<String>) -> Result<Vec<String>, ApiError> {
     // An unknown name of one device only fails the start, as in Docker.
     if requested.iter().all(|name| is_cdi_name(name) && !device::is_all(name)) {
         return Ok(requested);
     }
-    let running =
-        engine.containers().list().into_iter().filter(|other| matches!(other.state, ContainerState::Running(_)));
-    let in_use = Vec::from_iter(running.flat_map(|other| other.config.cdi_devices.clone()));
+    // Compose creates all containers before it starts the first.
+    let others = engine.containers().list().into_iter().filter(|it| !matches!(it.state, ContainerState::Exited(_)));
+    let in_use = Vec::from_iter(others.flat_map(|other| other.config.cdi_devices.clone()));
     let requested = Vec::from_iter(requested.iter().map(String::as_str));
     device::choose(&requested, &engine.cdi_devices(), &in_use).ok_or_else(|| {
         ApiError::bad_request(format!(
