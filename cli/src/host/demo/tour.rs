@@ -135,7 +135,8 @@ fn show_answers(cluster: &DemoCluster, greeting: &str) -> anyhow::Result<()> {
 fn lose_first_host(cluster: &DemoCluster, visitor: &Visitor) -> anyhow::Result<()> {
     Demo1.set_connected(false)?;
     let start = Instant::now();
-    Demo2.output(&["node", "update", "--label-add", "demo=true", "demo2"])?;
+    let change = ["node", "update", "--label-add", "demo=true", "demo2"];
+    wait_until("another manager leads", || Ok(Demo2.output(&change).is_ok()))?;
     print_prose(&format!("After {:.1} s, another manager leads and accepts changes.", start.elapsed().as_secs_f64()))?;
 
     print_prose("The standby copy takes over as soon as demo1 cannot be writing any more …")?;
