@@ -1,6 +1,7 @@
 //! A client for the Engine API that keeps its connection open.
 
-use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::io::{self, BufRead as _, BufReader, Read, Write};
+use std::net::{TcpStream, ToSocketAddrs};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
@@ -13,9 +14,13 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// A connection to a daemon. It handles one request at a time.
 #[derive(Debug)]
 pub struct ApiClient {
-    stream: BufReader<UnixStream>,
+    stream: BufReader<Box<dyn Stream>>,
     validates: bool,
 }
+
+trait Stream: Read + Write + Send + Sync + std::fmt::Debug {}
+impl Stream for UnixStream {}
+impl Stream for TcpStream {}
 
 /// The response to a request.
 #[derive(Debug)]
@@ -35,7 +40,15 @@ impl ApiClient {
     pub fn connect(socket: &Path) -> io::Result<Self> {
         let stream = UnixStream::connect(socket)?;
         stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-        Ok(Self { stream: BufReader::new(stream), validates: false })
+        Ok(Self { stream: BufReader::new(Box::new(stream)), validates: false })
+    }
+
+    /// Connects to any server that speaks JSON over HTTP. `timeout` is the longest wait for a response.
+    pub fn connect_tcp(address: impl ToSocketAddrs, timeout: Duration) -> io::Result<Self> {
+        let stream = TcpStream::connect(address)?;
+        stream.set_nodelay(true)?;
+        stream.set_read_timeout(Some(timeout))?;
+        Ok(Self { stream: BufReader::new(Box::new(stream)), validates: false })
     }
 
     pub fn get(&mut self, path: &str) -> io::Result<ApiResponse> {

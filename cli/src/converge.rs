@@ -60,7 +60,7 @@ pub(crate) async fn wait(client: &Client, service: &str, options: &WaitArgs) -> 
     let timeout = timeout.map(|timeout| Duration::from_nanos(timeout.unsigned_abs()));
     let start = Instant::now();
     let is_brief = options.change == ServiceChange::Start;
-    let mut stable_since: Option<Instant> = None;
+    let mut monitor = Monitor::default();
     let mut reasons = PrintedReasons {
         earlier: (options.change == ServiceChange::Creation).then(BTreeSet::new),
         ..PrintedReasons::default()
@@ -79,11 +79,8 @@ pub(crate) async fn wait(client: &Client, service: &str, options: &WaitArgs) -> 
                 display.show_amount(service, "running and up to date", Amount::Count { done: running, total: desired });
             }
 
-            if !observed.settled {
-                stable_since = None;
-            } else if stable_since.get_or_insert_with(Instant::now).elapsed() >= observed.monitor
-                || is_brief && observed.incomplete_reason.is_empty()
-            {
+            let has_started = observed.settled && !observed.is_updating && observed.incomplete_reason.is_empty();
+            if monitor.is_over(&observed, Instant::now()) || is_brief && has_started {
                 return Ok(Some(observed));
             }
             if let Some(timeout) = timeout.filter(|timeout| start.elapsed() >= *timeout) {
@@ -98,6 +95,26 @@ pub(crate) async fn wait(client: &Client, service: &str, options: &WaitArgs) -> 
     anyhow::ensure!(last.incomplete_reason.is_empty(), "{}", last.incomplete_reason);
     let done = if last.is_job { "job complete".into() } else { format!("verify: Service {service} converged") };
     if options.quiet || is_brief { Ok(()) } else { print_line(&done) }
+}
+
+/// The monitoring window of a command: the time for which the tasks must stay as they are.
+#[derive(Default)]
+struct Monitor {
+    stable_since: Option<Instant>,
+}
+
+impl Monitor {
+    /// Takes the next observation, and returns whether the wait has ended.
+    ///
+    /// The leader also monitors the last task of an update. Both windows run at the same time.
+    fn is_over(&mut self, observed: &ObservedServiceState, now: Instant) -> bool {
+        if !observed.settled {
+            self.stable_since = None;
+            return false;
+        }
+        let stable_since = *self.stable_since.get_or_insert(now);
+        now - stable_since >= observed.monitor && !observed.is_updating
+    }
 }
 
 /// The reasons why a service has not converged. Each is only printed for the first task that has it.
@@ -135,6 +152,8 @@ struct ObservedServiceState {
     desired: u64,
     /// Whether the service's tasks are expected to stay in their current states.
     settled: bool,
+    /// Whether the leader has yet to complete an update or a rollback.
+    is_updating: bool,
     /// Time for which `settled` must stay true before the wait ends.
     monitor: Duration,
     /// The error message if tasks have failed and will not be restarted; otherwise empty.
@@ -215,12 +234,13 @@ fn assess(name: &str, service: &Service, tasks: &[&Task], options: &WaitArgs) ->
         }
         _ => String::new(),
     };
-    let is_complete = running + finished == desired && current.len() == live.len() && !is_updating;
+    let is_complete = running + finished == desired && current.len() == live.len();
     let is_stuck = service.spec.mode == ServiceMode::Global && running == current.len() as u64 && running < desired;
     let monitor = service.spec.update_config.as_ref().and_then(|config| config.monitor);
     ObservedServiceState {
         is_job: false,
         settled: is_complete || !incomplete_reason.is_empty(),
+        is_updating,
         monitor: if is_complete { monitor.map_or(DEFAULT_MONITOR_PERIOD, Nanos::duration) } else { GIVE_UP_DELAY },
         incomplete_reason,
         running,
@@ -303,10 +323,37 @@ fn observe_job(name: &str, service: &Service, tasks: &[&Task]) -> ObservedServic
         running: done,
         desired: desired.unwrap_or(0),
         settled: is_complete || (!current.is_empty() && wanted.len() as u64 == done),
+        is_updating: false,
         monitor: if is_complete { Duration::ZERO } else { GIVE_UP_DELAY },
         incomplete_reason: if is_complete { String::new() } else { incomplete_reason },
         waiting_reason: waiting_reason.cloned().unwrap_or_default(),
         failures: describe(service, &failed),
         failure: None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Observes a service whose only task runs, while its update is in the given state.
+    fn observe_update(state: &str) -> ObservedServiceState {
+        let service = format!(
+            r#"{{"Spec": {{"Mode": {{"Replicated": {{"Replicas": 1}}}}}}, "UpdateStatus": {{"State": "{state}"}}}}"#
+        );
+        let task = br#"{"DesiredState": "running", "Status": {"State": "running"}}"#;
+        let service = skep_api_types::json::read(service.as_bytes()).unwrap();
+        assess("web", &service, &[&skep_api_types::json::read(task).unwrap()], &WaitArgs::default())
+    }
+
+    #[test]
+    fn last_task_of_an_update_is_only_monitored_once() {
+        let start = Instant::now();
+        let mut monitor = Monitor::default();
+        assert!(!monitor.is_over(&observe_update("updating"), start));
+
+        let later = start + DEFAULT_MONITOR_PERIOD;
+        assert!(!monitor.is_over(&observe_update("updating"), later), "the leader may still roll back");
+        assert!(monitor.is_over(&observe_update("completed"), later));
     }
 }

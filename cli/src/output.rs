@@ -385,8 +385,8 @@ pub(crate) fn print_prose(text: &str) -> anyhow::Result<()> {
     print_line(&fit(text, &Term::stdout()))
 }
 
-fn lines(mut texts: impl Iterator<Item = String>) -> anyhow::Result<()> {
-    texts.try_for_each(|text| print_line(&text))
+fn lines(texts: impl Iterator<Item = String>) -> anyhow::Result<()> {
+    print_text(&texts.map(|text| text + "\n").collect::<String>())
 }
 
 fn cell(value: &Value) -> String {

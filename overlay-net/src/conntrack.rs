@@ -107,13 +107,16 @@ impl ConntrackCleaner {
     }
 
     /// Schedules the removal of all conntrack entries of the `removed` addresses, of the connections that `config` ends,
-    /// and of the UDP flows that do not follow `forwards`. The removal starts within a second.
-    pub(crate) fn schedule(&self, removed: BTreeSet<IpAddr>, config: &DataPlaneConfig, forwards: UdpForwards) {
+    /// and of the UDP flows that do not follow `forwards`, which is `None` if they have not changed. The removal starts
+    /// within a second.
+    pub(crate) fn schedule(&self, removed: BTreeSet<IpAddr>, config: &DataPlaneConfig, forwards: Option<UdpForwards>) {
         let mut queue = self.0.addresses();
         queue.cut_off.clone_from(&config.cut_off);
         queue.lost.clone_from(&config.lost);
         queue.pending.extend(removed.into_iter().chain(UNASSIGNED));
-        queue.forwards = Arc::new(forwards);
+        if let Some(forwards) = forwards {
+            queue.forwards = Arc::new(forwards);
+        }
         drop(queue);
         self.0.added.notify_one();
     }

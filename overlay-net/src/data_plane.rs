@@ -118,7 +118,10 @@ impl DataPlane {
         self.kernel.set_fast_path(&self.applied.fast_path).await;
         // Delete the conntrack entries of deleted containers. Stale entries would direct packets to
         // an unused address, or to a new container with the same address.
-        let forwards = self.applied.overlay_rules.overlay_udp_forwards();
+        // Finding all forwards takes milliseconds next to hundreds of services, and most updates change none.
+        let keeps_forwards = partial.is_some()
+            && before.overlay_rules.overlay_udp_forwards() == after.overlay_rules.overlay_udp_forwards();
+        let forwards = (!keeps_forwards).then(|| self.applied.overlay_rules.overlay_udp_forwards());
         self.conntrack.schedule(std::mem::take(&mut self.removed), &self.applied, forwards);
         let now = self.applied.host_rules.host_udp_forwards();
         if now != self.forwarded {

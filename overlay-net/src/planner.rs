@@ -3,6 +3,7 @@
 //! The [`Planner`] compares the inputs with those of its last plan to find the changed [`Part`]s. It
 //! plans each of them twice, with the old and the new inputs. The data plane applies the difference.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
@@ -129,44 +130,47 @@ fn owner(input: &DataPlaneInputs<'_>, key: NetworkObjectKey) -> Option<Part> {
 /// An address, port or DNS name. Parts that share one write the same entries of the configuration, so they
 /// must be planned together.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Resource {
+enum Resource<'a> {
     Address(Ipv4Addr),
     /// The address of an interface on this node.
     LocalAddress(Ipv4Addr),
     PublishedPort(u16),
     /// A DNS name in lower case, without the prefix `tasks.`.
-    Name(NetworkId, String),
+    Name(NetworkId, Cow<'a, str>),
 }
 
-impl Resource {
-    fn name(network: NetworkId, name: &str) -> Self {
-        let mut name = name.to_lowercase();
-        name.drain(..name.len() - name.trim_start_matches("tasks.").len());
-        Self::Name(network, name)
+impl<'a> Resource<'a> {
+    fn name(network: NetworkId, name: &'a str) -> Self {
+        // This runs for every name on the node, and most names need no copy.
+        if name.bytes().all(|byte| byte.is_ascii() && !byte.is_ascii_uppercase()) {
+            return Self::Name(network, name.trim_start_matches("tasks.").into());
+        }
+        Self::Name(network, name.to_lowercase().trim_start_matches("tasks.").to_owned().into())
     }
 }
 
 /// Adds the parts that share a resource with `parts`, such as two services with the same alias.
 fn add_overlapping_parts(parts: &mut BTreeSet<Part>, old: &DataPlaneInputs<'_>, new: &DataPlaneInputs<'_>) {
     loop {
+        let known = parts.clone();
+        let inputs = [old, new].map(|input| DataPlaneInputs { parts: Some(&known), ..*input });
         let mut used = BTreeSet::new();
-        for input in [old, new] {
-            visit_resources(&DataPlaneInputs { parts: Some(parts), ..*input }, |_, resource| _ = used.insert(resource));
+        for input in &inputs {
+            visit_resources(input, |_, resource| _ = used.insert(resource));
         }
-        let count = parts.len();
         visit_resources(new, |part, resource| {
             if used.contains(&resource) {
                 parts.insert(part.clone());
             }
         });
-        if parts.len() == count {
+        if parts.len() == known.len() {
             return;
         }
     }
 }
 
 /// Calls `visit` for each resource of each part.
-fn visit_resources(input: &DataPlaneInputs<'_>, mut visit: impl FnMut(&Part, Resource)) {
+fn visit_resources<'a>(input: &'a DataPlaneInputs<'_>, mut visit: impl FnMut(&Part, Resource<'a>)) {
     for service in input.services() {
         let mut visit = |resource| visit(&Part::Service(service.id), resource);
         service.ports.iter().for_each(|port| visit(Resource::PublishedPort(port.published_port)));

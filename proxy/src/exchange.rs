@@ -32,6 +32,8 @@ use crate::{entity_tag, error_page, headers, tunnel};
 const FORWARDED_METHOD: HeaderName = HeaderName::from_static("x-forwarded-method");
 const FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
 const FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
+/// The usual number of headers that the proxy adds to a request.
+const ADDED_HEADERS: usize = 8;
 
 /// A response, or the status of the proxy's error page.
 pub(crate) type Outcome = Result<Response<ResponseBody>, StatusCode>;
@@ -184,6 +186,8 @@ impl Exchange<'_> {
         headers.remove(TRAILER);
         // HTTP/2 clients send each cookie in a separate header (RFC 9113, section 8.2.3).
         headers::join(headers, COOKIE, "; ");
+        // Grow the map once for all headers that the proxy adds. This only fails beyond hyper's limit on their number.
+        let _ = headers.try_reserve(ADDED_HEADERS);
         headers.insert(HOST, self.target.authority.clone());
         headers.insert(crate::request_feed::REQUEST_ID, self.id.clone());
         self.origin.set_headers(headers, self.peer, self.target.authority);

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use skep_model::{encoding, with_causes};
 use tokio::sync::{Mutex, mpsc, oneshot};
 
+use self::recent::RecentEntries;
 use crate::activity::Activity;
 use crate::blocking;
 use crate::disk::{Disk, KeyRange, Table};
@@ -23,6 +24,7 @@ use crate::seal::{DataKey, RecordCipher};
 
 #[cfg(test)]
 mod power_loss;
+mod recent;
 
 const LOG: &str = "log";
 const META: &str = "meta";
@@ -45,6 +47,7 @@ pub(crate) struct LogStore {
     snapshot: Arc<dyn Table>,
     /// Held while the snapshot is read or replaced, which takes several disk operations.
     snapshot_lock: Arc<Mutex<()>>,
+    recent: Arc<std::sync::Mutex<RecentEntries>>,
     cipher: RecordCipher,
     disk: Arc<dyn Disk>,
     pending: mpsc::Sender<PendingWrite>,
@@ -100,6 +103,7 @@ impl LogStore {
             meta: disk.table(META)?,
             snapshot: disk.table(SNAPSHOT)?,
             snapshot_lock: Arc::default(),
+            recent: Arc::default(),
             cipher: RecordCipher::new(key),
             disk: disk.clone(),
             pending,
@@ -161,6 +165,10 @@ impl LogStore {
             Err(_) if self.purged()?.is_some_and(|purged| index <= purged.index) => Ok(None),
             Err(error) => Err(error),
         }
+    }
+
+    fn recent(&self) -> std::sync::MutexGuard<'_, RecentEntries> {
+        self.recent.lock().expect("no thread panics while holding the lock")
     }
 
     fn entry(&self, key: &[u8]) -> io::Result<Entry> {
@@ -269,6 +277,29 @@ fn part_key(generation: u64, number: u32) -> [u8; 12] {
     key
 }
 
+/// Returns the size of an entry's transaction in bytes.
+fn proposal_len(entry: &Entry) -> usize {
+    match &entry.payload {
+        EntryPayload::Normal(proposal) => proposal.0.len(),
+        EntryPayload::Blank | EntryPayload::Membership(_) => 0,
+    }
+}
+
+/// Returns as many of `entries` as fit into one message to another manager, but at least the first.
+fn fill_message(entries: impl Iterator<Item = io::Result<Entry>>) -> io::Result<Vec<Entry>> {
+    let mut message = Vec::new();
+    let mut len = 0;
+    for entry in entries {
+        let entry = entry?;
+        len += proposal_len(&entry);
+        if len > MESSAGE_LEN && !message.is_empty() {
+            break;
+        }
+        message.push(entry);
+    }
+    Ok(message)
+}
+
 fn damaged(message: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
@@ -312,6 +343,11 @@ impl RaftLogReader<TypeConfig> for LogStore {
         &mut self,
         range: RB,
     ) -> io::Result<Vec<Entry>> {
+        if let (Bound::Included(&start), Bound::Excluded(&end)) = (range.start_bound(), range.end_bound())
+            && let Some(entries) = self.recent().get(start..end)
+        {
+            return Ok(entries);
+        }
         let bound = |bound: Bound<&u64>| bound.map(|index| index.to_be_bytes().to_vec());
         let keys = self.log.keys((bound(range.start_bound()), bound(range.end_bound())))?;
         keys.iter().map(|key| self.entry(key)).collect()
@@ -320,20 +356,11 @@ impl RaftLogReader<TypeConfig> for LogStore {
     /// Returns as many entries from `start..end` as fit into one message to another manager. The
     /// first entry is always included, even if it is too large.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        let mut entries = Vec::new();
-        let mut len = 0;
-        for key in self.log.keys(keys(start.to_be_bytes()..end.to_be_bytes()))? {
-            let entry = self.entry(&key)?;
-            len += match &entry.payload {
-                EntryPayload::Normal(proposal) => proposal.0.len(),
-                EntryPayload::Blank | EntryPayload::Membership(_) => 0,
-            };
-            if len > MESSAGE_LEN && !entries.is_empty() {
-                break;
-            }
-            entries.push(entry);
+        if let Some(entries) = self.recent().get(start..end) {
+            return fill_message(entries.into_iter().map(Ok));
         }
-        Ok(entries)
+        let keys = self.log.keys(keys(start.to_be_bytes()..end.to_be_bytes()))?;
+        fill_message(keys.iter().map(|key| self.entry(key)))
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
@@ -381,6 +408,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             count += 1;
             let key = last.to_be_bytes();
             self.record_failure(self.log.insert(&key, &self.cipher.seal(LOG, &key, &encoding::encode_serde(&entry))))?;
+            self.recent().push(entry);
         }
         self.activity.count_entries(count);
         self.pending.send(PendingWrite::Append { last, done: callback }).await.map_err(|_| closed())
@@ -394,6 +422,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // Lower the stored minimum length of the log before deleting entries. Otherwise, a crash in
         // between would leave a log shorter than that minimum, which counts as damaged.
         self.record_failure(self.disk.lower_watermark(first_removed))?;
+        self.recent().clear();
         self.record_failure(self.log.remove(keys(first_removed.to_be_bytes()..)))?;
         self.sync().await
     }
@@ -403,6 +432,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // crash undoes the deletion, `finish_purge` repeats it at the next start.
         self.write_meta("purged", &log_id)?;
         self.sync().await?;
+        self.recent().clear();
         self.record_failure(self.log.remove(keys(..=log_id.index.to_be_bytes())))
     }
 }

@@ -181,6 +181,29 @@ async fn acknowledged_writes_survive_the_loss_of_the_leader() {
     assert_eq!(caught_up.view().secrets.len(), 2);
 }
 
+/// Counts instead of measuring the time, which depends on the machine. After an improvement, lower the number.
+#[test]
+fn write_allocates_at_most_a_fifth_more_than_it_did() {
+    const ALLOCATIONS: u64 = 331;
+    // In this runtime, all three stores work on the thread whose allocations count.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let swarm = runtime.block_on(Swarm::new());
+    let leader = runtime.block_on(swarm.leader(&[1, 2, 3]));
+    let count = |number| {
+        let transaction = create_secret(number);
+        let write = async {
+            let index = leader.propose(&transaction).await.unwrap();
+            for id in [1, 2, 3] {
+                assert!(swarm.store(id).wait_applied(index, LIMIT).await);
+            }
+        };
+        allocation_counter::measure(|| runtime.block_on(write)).count_total
+    };
+    // A slow machine adds heartbeats to some of the writes.
+    let fewest = (0..20).map(count).min().unwrap();
+    assert!(fewest <= ALLOCATIONS * 6 / 5, "{fewest} allocations");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn new_member_does_not_answer_for_its_predecessor() {
     let swarm = Swarm::new().await;

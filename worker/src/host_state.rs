@@ -85,8 +85,12 @@ pub(crate) fn needs_reboot() -> bool {
         || std::fs::read_dir("/boot").into_iter().flatten().flatten().any(is_new_kernel)
 }
 
-/// Returns the limit on the processes and threads of a task that sets none: half of what the host allows.
+/// Returns the limit on the processes and threads of a task that sets none: half of what the host allows. Returns 0,
+/// which means no limit, if the host cannot enforce one.
 pub(crate) fn default_process_limit() -> i64 {
+    if !skep_engine::has_cgroup_controller("pids") {
+        return 0;
+    }
     let read =
         |name| std::fs::read_to_string(Path::new("/proc/sys/kernel").join(name)).ok()?.trim().parse::<i64>().ok();
     ["threads-max", "pid_max"].into_iter().filter_map(read).min().map_or(0, |limit| limit / 2)

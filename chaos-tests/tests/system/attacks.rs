@@ -118,6 +118,14 @@ fn no_file_descriptors_leak_into_containers() {
             assert!(!ran.stdout.contains("escaped"), "{run:?}: {ran:?}");
         }
     }
+    // The error must not even show that the host has a file.
+    for number in 3..24 {
+        let path = format!("/proc/self/fd/{number}{}{}/secret", "/..".repeat(20), fixture.path());
+        for run in [&["run", "--rm", "-t", "busybox"][..], &["exec", "-t", "box"]] {
+            let ran = host.run(&[run, &[&path]].concat());
+            assert!(!format!("{}{}", ran.stdout, ran.stderr).contains("permission denied"), "{run:?}: {ran:?}");
+        }
+    }
     // File descriptor 3 is not a leak: `ls` opens it to read the directory.
     for run in [&["run", "--rm", "busybox"][..], &["exec", "box"]] {
         let list = host.ok(&[run, &["ls", "/proc/self/fd"]].concat());
@@ -311,10 +319,13 @@ const SOCKETS: &str = r#"
 #include <stdio.h>
 #include <sys/mman.h>
 #include <sys/socket.h>
+#include <sys/syscall.h>
+#include <unistd.h>
 int main(void) {
     int families[] = {38, 40};
     for (int i = 0; i < 2; i++) {
         printf("%d\n", socket(families[i], SOCK_SEQPACKET, 0) >= 0);
+        printf("%d\n", syscall(SYS_socket, 1L << 32 | families[i], SOCK_STREAM, 0) >= 0);
         unsigned int *args = mmap(0, 4096, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_32BIT, -1, 0);
         args[0] = families[i]; args[1] = SOCK_SEQPACKET; args[2] = 0;
         fflush(stdout);

@@ -572,3 +572,53 @@ fn details_that_dockers_own_tests_expect() {
     docker("docker network ls --format '{{.Name}}' | sort | xargs echo all:", "all: host none one two");
     docker("docker run --rm --network bridge busybox ip -o address | grep -c eth0 || true", "0");
 }
+
+#[test]
+fn container_starts_in_unusual_surroundings() {
+    require_root!();
+    let Some(cluster) = TestCluster::with_docker_and_busybox() else { return };
+    let host = cluster.host(1);
+    check_bind_of_an_unbindable_disk(host);
+    check_join_of_processes_with_high_ids(host);
+    check_start_after_a_crashed_start(host);
+}
+
+fn check_bind_of_an_unbindable_disk(host: &Host) {
+    let dir = host.dir().join("disks").display().to_string();
+    let script =
+        format!("mkdir -p {dir}/a && mount -t tmpfs --make-unbindable none {dir}/a && echo disk >{dir}/a/name");
+    assert!(host.exec("sh", &["-c", &script]).success);
+    assert_eq!(host.ok(&["run", "--rm", "-v", &format!("{dir}:/all"), "busybox", "cat", "/all/a/name"]), "disk\n");
+    assert!(host.exec("umount", &[&format!("{dir}/a")]).success);
+}
+
+fn check_join_of_processes_with_high_ids(host: &Host) {
+    host.ok(&["run", "-d", "--name", "peer", "--privileged", "busybox", "sleep", "1000"]);
+    let unused = (1000..30_000).rev().find(|id| !std::path::Path::new(&format!("/proc/{id}")).exists()).unwrap();
+    host.ok(&["exec", "peer", "sh", "-c", &format!("echo {} >/proc/sys/kernel/ns_last_pid", unused - 1)]);
+    let read_limit = "cd /sys/fs/cgroup; cat pids.max || cat pids/pids.max";
+    let limit =
+        host.ok(&["run", "--rm", "--pid", "container:peer", "--pids-limit", "77", "busybox", "sh", "-c", read_limit]);
+    assert_eq!(limit, "77\n");
+    host.ok(&["rm", "-f", "peer"]);
+}
+
+fn check_start_after_a_crashed_start(host: &Host) {
+    // The daemon had only created the network namespace.
+    let id = host.ok(&["create", "busybox", "true"]);
+    let pin = host.dir().join("run/netns").join(id.trim()).display().to_string();
+    assert!(host.exec("sh", &["-c", &format!("touch {pin} && unshare --net={pin} true")]).success);
+    host.ok(&["start", "--attach", id.trim()]);
+
+    // The daemon had started the process, but not recorded that.
+    let id = host.ok(&["create", "--name", "lost", "busybox", "sleep", "1000"]);
+    let path = host.data().join("containers").join(id.trim()).join("container.json");
+    let record = std::fs::read(&path).unwrap();
+    host.ok(&["start", "lost"]);
+    host.kill_daemon();
+    std::fs::write(&path, record).unwrap();
+    host.start_daemon();
+    assert_eq!(host.ok(&["inspect", "-f", "{{.State.Status}}", "lost"]), "created\n");
+    host.ok(&["start", "lost"]);
+    host.ok(&["exec", "lost", "true"]);
+}

@@ -252,7 +252,7 @@ pub(super) fn without_digest(image: &str) -> &str {
 }
 
 pub(super) async fn list(client: &Client, filters: &Filters, args: &ListArgs) -> anyhow::Result<()> {
-    let services: Vec<Service> = client.get(&format!("/services?status=true&{}", filters.query())).await?;
+    let services: Vec<Service> = client.get_large(&format!("/services?status=true&{}", filters.query())).await?;
     let rows: Vec<ServiceRow<'_>> = services.iter().map(ServiceRow::from).collect();
     let columns = [
         ("ID", "ID"),

@@ -27,6 +27,7 @@ pub(crate) mod runtime;
 mod runtime_errors;
 pub(crate) mod seccomp;
 pub(crate) mod shim;
+pub(crate) mod small_namespace;
 pub(crate) mod spec;
 pub(crate) mod starter;
 pub(crate) mod state;

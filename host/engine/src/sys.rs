@@ -9,7 +9,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
-use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
+use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 use tokio::io::unix::AsyncFd;
 
 /// Makes this thread create all further files as another user. The thread keeps its capabilities.
@@ -133,6 +133,14 @@ pub(crate) fn receive_fd(socket: &UnixStream) -> io::Result<OwnedFd> {
         }
     }
     Err(io::Error::other("received no file descriptor"))
+}
+
+/// Sends a copy of a file descriptor, for [`receive_fd`].
+pub(crate) fn send_fd(socket: &UnixStream, fd: &impl AsFd) -> io::Result<()> {
+    let fds = [fd.as_fd().as_raw_fd()];
+    let rights = [ControlMessage::ScmRights(&fds)];
+    sendmsg::<()>(socket.as_raw_fd(), &[io::IoSlice::new(&[0])], &rights, MsgFlags::empty(), None)?;
+    Ok(())
 }
 
 /// Creates a Unix socket at `path` and listens on it. Works with paths of any length, although the

@@ -7,7 +7,6 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use sha2::{Digest as _, Sha256};
 use skep_image_spec::name::WHOAMI;
 pub use skep_image_spec::name::is_builtin;
 use skep_init::PROGRAM;
@@ -23,7 +22,7 @@ pub(crate) fn is_in_repository(name: &str) -> bool {
 
 /// Adds the built-in image to the store if it is missing or outdated.
 pub fn ensure(store: &ImageStore) -> io::Result<()> {
-    static DIGEST: LazyLock<String> = LazyLock::new(|| hex::encode(Sha256::digest(PROGRAM)));
+    static DIGEST: LazyLock<String> = LazyLock::new(|| crate::digest::Digest::of(PROGRAM).hex().to_owned());
     let digest = DIGEST.as_str();
     let tag = super::normalize(WHOAMI).expect("a valid name");
     // The marker file records the digest of the program from which the stored image was built. A

@@ -6,7 +6,6 @@ use std::ops::Deref;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-use sha2::Sha256;
 
 const ALGORITHM: &str = "sha256:";
 const HEX_LEN: usize = 64;
@@ -28,16 +27,33 @@ pub struct DigestError(String);
 /// Maximum number of characters of an invalid digest that an error message shows.
 const SHOWN_CHARS_MAX: usize = 100;
 
+/// Computes a [`Digest`] piece by piece. Many servers lack the CPU's SHA instructions, and without them, `ring` is much faster
+/// than `sha2`.
+#[derive(Clone)]
+pub(crate) struct Sha256(ring::digest::Context);
+
+impl Sha256 {
+    pub(crate) fn new() -> Self {
+        Self(ring::digest::Context::new(&ring::digest::SHA256))
+    }
+
+    pub(crate) fn update(&mut self, bytes: &[u8]) {
+        self.0.update(bytes);
+    }
+}
+
 impl Digest {
     /// Returns the digest of some bytes.
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
-        Self::finish(sha2::Digest::chain_update(Sha256::default(), bytes))
+        let mut hash = Sha256::new();
+        hash.update(bytes);
+        Self::finish(hash)
     }
 
     /// Returns the digest of the bytes that were written to a hasher.
     pub(crate) fn finish(hash: Sha256) -> Self {
-        Self(format!("{ALGORITHM}{}", hex::encode(sha2::Digest::finalize(hash))))
+        Self(format!("{ALGORITHM}{}", hex::encode(hash.0.finish())))
     }
 
     /// Returns the 64 hex digits.

@@ -4,12 +4,11 @@ use std::io::{self, SeekFrom};
 use std::time::Duration;
 
 use reqwest::{Response, StatusCode};
-use sha2::{Digest as _, Sha256};
 use skep_errors::with_causes;
 use tokio::fs::File;
-use tokio::io::{AsyncSeekExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncSeekExt as _, AsyncWriteExt as _, BufWriter};
 
-use crate::digest::Digest;
+use crate::digest::{Digest, Sha256};
 use crate::registry::{RegistryClient, RegistryError};
 
 /// A download fails after this many consecutive attempts without new data.
@@ -17,6 +16,8 @@ const ATTEMPTS_MAX: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// A download is interrupted and resumed if the registry sends nothing for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Each write to the file is a handover to another thread, so it should be large.
+const BUFFER_LEN: usize = 1 << 20;
 /// The download of a layer whose size is not in the manifest fails after this many bytes.
 pub(super) const UNKNOWN_LEN_MAX: u64 = 10 << 30;
 
@@ -41,13 +42,14 @@ pub(super) struct Download<'a> {
     digest: &'a Digest,
     /// The length according to the manifest, if known.
     len: Option<u64>,
-    file: &'a mut File,
+    file: BufWriter<&'a mut File>,
     hash: Sha256,
     received_bytes: u64,
 }
 
 impl<'a> Download<'a> {
     pub(super) fn new(client: &'a RegistryClient, digest: &'a Digest, len: Option<u64>, file: &'a mut File) -> Self {
+        let file = BufWriter::with_capacity(BUFFER_LEN, file);
         Self { client, digest, len, file, hash: Sha256::new(), received_bytes: 0 }
     }
 
@@ -85,8 +87,8 @@ impl<'a> Download<'a> {
     async fn request(&mut self) -> Result<Response, DownloadError> {
         let response = self.client.blob(self.digest, self.received_bytes).await?;
         if self.received_bytes > 0 && response.status() != StatusCode::PARTIAL_CONTENT {
-            self.file.set_len(0).await.map_err(DownloadError::Disk)?;
             self.file.seek(SeekFrom::Start(0)).await.map_err(DownloadError::Disk)?;
+            self.file.get_mut().set_len(0).await.map_err(DownloadError::Disk)?;
             self.hash = Sha256::new();
             self.received_bytes = 0;
         }
@@ -124,7 +126,7 @@ impl<'a> Download<'a> {
         self.len.is_none_or(|len| self.received_bytes == len)
     }
 
-    async fn finish(self) -> Result<u64, DownloadError> {
+    async fn finish(mut self) -> Result<u64, DownloadError> {
         let found = Digest::finish(self.hash.clone());
         if found != *self.digest {
             return Err(self.damaged(format!("the received data has the digest {found}")));

@@ -438,9 +438,21 @@ fn write<R: Read>(entry: &mut tar::Entry<'_, R>, records: &PaxRecords, file: &mu
         (Some("1"), _) => return write_sparse(entry, len, file),
         (Some(_), _) => return Err(io::Error::other("this format of sparse files is not supported")),
         (None, EntryType::GNUSparse) => write_with_holes(entry, file)? == len,
-        (None, _) => io::copy(entry, file)? == len,
+        (None, _) => copy_content(entry, file, len)? == len,
     };
     if is_complete { file.set_len(len) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+}
+
+/// Writes `content`, which should have `len` bytes, to a file. Returns its real length.
+fn copy_content(content: &mut impl Read, file: &File, len: u64) -> io::Result<u64> {
+    // By itself, `io::copy` writes 8 KiB at a time.
+    const BUFFER_LEN: usize = 256 << 10;
+    if len < BUFFER_LEN as u64 {
+        return io::copy(content, &mut &*file);
+    }
+    let mut writer = io::BufWriter::with_capacity(BUFFER_LEN, file);
+    let copied = io::copy(content, &mut writer)?;
+    io::Write::flush(&mut writer).map(|()| copied)
 }
 
 /// Writes `content` to a file, with holes for blocks of 64 KiB that contain only zeros. Returns the

@@ -9,11 +9,10 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 use skep_host_files::reserve::GuardedWriter;
 
 use crate::attributes;
-use crate::digest::Digest;
+use crate::digest::{Digest, Sha256};
 use crate::entries::{WHITEOUT, has_prefix};
 use crate::unpack::is_opaque;
 

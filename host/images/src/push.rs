@@ -13,12 +13,11 @@ use flate2::write::GzEncoder;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use oci_spec::distribution::Reference;
-use sha2::{Digest as _, Sha256};
 use skep_errors::with_causes;
 use tokio::sync::mpsc;
 
 use crate::credentials::{Credentials, RegistryAccess};
-use crate::digest::Digest;
+use crate::digest::{Digest, Sha256};
 use crate::layer::{self, HashingWriter, LayerBlob};
 use crate::manifest::OciDocument;
 use crate::pull::{ImageTransfer, PullProgress};

@@ -7,10 +7,8 @@ use std::fs::File;
 use std::io::{self, BufReader, Chain, Cursor, Read};
 use std::path::{Path, PathBuf};
 
-use sha2::{Digest as _, Sha256};
-
 use crate::attributes::{PaxRecordParser, PaxRecords};
-use crate::digest::Digest;
+use crate::digest::{Digest, Sha256};
 pub use crate::entries::UnpackOptions;
 use crate::entries::{self, OPAQUE, Unpacker};
 use crate::mount_points::MountPoints;

@@ -292,6 +292,8 @@ impl LocalNetworks {
 
     async fn create_netns(&self, container: &ContainerNetConfig<'_>) -> io::Result<Netns> {
         let path = self.netns_path(container.id);
+        // A daemon that has crashed during a start leaves the namespace behind.
+        Netns::remove(&path)?;
         let Some(owner) = container.user_namespace.clone() else { return Netns::create(&path).await };
         let helper = self.helper.clone();
         let pin = path.clone();

@@ -233,7 +233,7 @@ impl Table {
         for (name, chain) in chains {
             self.replace_rules(name, chain, batch);
         }
-        for (name, set) in &self.sets {
+        for (name, set) in self.sets.iter().filter(|(name, set)| before.sets.get(*name) != Some(set)) {
             let existing = before.sets.get(name).map(elements).unwrap_or_default();
             self.update_elements(name, set, &existing, batch);
         }

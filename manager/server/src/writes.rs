@@ -13,6 +13,9 @@ use tokio::time::Instant;
 /// How long a demotion waits for answers from the managers that would remain.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 const ANSWER_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The number of tasks, services and nodes from which a command may take long enough to delay Raft's heartbeats. In a
+/// smaller cluster, handing the thread's other work to another thread takes longer than most commands.
+const LARGE_CLUSTER: usize = 200;
 
 /// Validates a command and writes its change. Returns once the change is applied on this manager.
 /// If the state changes in the meantime, the command is validated again.
@@ -24,7 +27,9 @@ pub(crate) async fn execute(
     now: Timestamp,
 ) -> Result<Outcome, ControlError> {
     let checked_change = |tables: &Tables, quorum: &Quorum| {
-        skep_raft_store::compute(|| change(tables, quorum, request, principal, command.clone(), now))
+        let work = || change(tables, quorum, request, principal, command.clone(), now);
+        let size = tables.tasks.len() + tables.services.len() + tables.nodes.len();
+        if size < LARGE_CLUSTER { work() } else { skep_raft_store::compute(work) }
     };
     let outcome = update_with_quorum(store, checked_change).await?;
     if let Command::RemoveNode { id, force } = command {

@@ -45,7 +45,7 @@ impl<'de> Deserializer<'de> for GoCompatibleDeserializer {
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match self.0 {
-            Value::Object(members) => visitor.visit_map(map_access(members)),
+            Value::Object(members) => visitor.visit_map(map_access(members.into_iter().collect())),
             Value::Array(items) => visitor.visit_seq(SeqDeserializer::new(items.into_iter().map(Self))),
             Value::Null => visitor.visit_unit(),
             Value::Bool(value) => visitor.visit_bool(value),
@@ -108,23 +108,32 @@ impl IntoDeserializer<'_, Error> for GoCompatibleDeserializer {
     }
 }
 
-fn map_access<'de>(members: Map<String, Value>) -> impl MapAccess<'de, Error = Error> {
+fn map_access<'de>(members: Vec<(String, Value)>) -> impl MapAccess<'de, Error = Error> {
     MapDeserializer::new(members.into_iter().map(|(name, value)| (name, GoCompatibleDeserializer(value))))
 }
 
 /// Returns the members of an object that match the names in `fields`, ignoring case. If several
 /// members match the same field, the one with the exact name takes precedence.
-fn struct_members(object: Value, fields: &[&str]) -> Result<Map<String, Value>, Error> {
+fn struct_members(object: Value, fields: &[&str]) -> Result<Vec<(String, Value)>, Error> {
     let members = match object {
         Value::Object(members) => members,
         Value::Null => Map::new(),
         other => return Err(Error::custom(format_args!("expected an object instead of {other}"))),
     };
-    let set = members.into_iter().filter(|(_, value)| !value.is_null());
-    let (mut named, others): (Map<_, _>, Map<_, _>) = set.partition(|(name, _)| fields.contains(&name.as_str()));
+    let mut named = Vec::with_capacity(members.len());
+    let mut others = Vec::new();
+    for (name, value) in members.into_iter().filter(|(_, value)| !value.is_null()) {
+        if fields.contains(&name.as_str()) {
+            named.push((name, value));
+        } else {
+            others.push((name, value));
+        }
+    }
     for (name, value) in others {
-        if let Some(field) = fields.iter().find(|field| field.eq_ignore_ascii_case(&name)) {
-            named.entry(*field).or_insert(value);
+        if let Some(&field) = fields.iter().find(|field| field.eq_ignore_ascii_case(&name))
+            && named.iter().all(|(taken, _)| taken != field)
+        {
+            named.push((field.to_owned(), value));
         }
     }
     Ok(named)

@@ -111,7 +111,7 @@ impl Cgroup {
     }
 
     /// Returns the cgroup's directory in the given cgroup hierarchy.
-    fn dir(&self, hierarchy: &Path) -> PathBuf {
+    pub(crate) fn dir(&self, hierarchy: &Path) -> PathBuf {
         let path = self.path();
         hierarchy.join(path.strip_prefix("/").unwrap_or(&path))
     }

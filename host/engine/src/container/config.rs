@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize};
@@ -313,8 +314,10 @@ const READ_ONLY: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys",
 /// Returns the paths of the CPUs' thermal throttling counters. Containers must not see these
 /// counters, which reveal the activity of other containers.
 fn thermal_throttle_paths() -> impl Iterator<Item = String> {
-    let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    (0..cpus).map(|cpu| format!("/sys/devices/system/cpu/cpu{cpu}/thermal_throttle"))
+    // Counting the CPUs may read the whole mount table, which grows with each container.
+    static CPUS: LazyLock<usize> =
+        LazyLock::new(|| std::thread::available_parallelism().map_or(1, std::num::NonZero::get));
+    (0..*CPUS).map(|cpu| format!("/sys/devices/system/cpu/cpu{cpu}/thermal_throttle"))
 }
 
 /// Returns the attributes to add to each log line: the labels and environment variables selected by

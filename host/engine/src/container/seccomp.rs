@@ -27,6 +27,10 @@ use crate::container::oci;
 
 const TABLE: &str = include_str!("syscalls.txt");
 
+/// The layout in which libseccomp sorts the system calls into a binary tree (`SCMP_FLTATR_CTL_OPTIMIZE`). While the kernel
+/// loads a filter, it runs it for each system call, which takes five times as long with a list.
+const BINARY_TREE: u32 = 2;
+
 const EPERM: i32 = 1;
 const ENOSYS: i32 = 38;
 /// The flags of `clone` that create namespaces: CLONE_NEWNS, NEWCGROUP, NEWUTS, NEWIPC, NEWUSER,
@@ -34,6 +38,8 @@ const ENOSYS: i32 = 38;
 const CLONE_NAMESPACES: u64 = 0x7E02_0000;
 const AF_ALG: u64 = 38;
 const AF_VSOCK: u64 = 40;
+/// The last address family of Linux 6.
+const AF_MCTP: u64 = 45;
 /// The allowed arguments of personality(2): PER_LINUX and PER_LINUX32, each with and without
 /// UNAME26, and the value that queries the current personality.
 const PERSONALITIES: [u64; 5] = [0, 8, 0x2_0000, 0x2_0008, 0xFFFF_FFFF];
@@ -43,7 +49,6 @@ const PERSONALITIES: [u64; 5] = [0, 8, 0x2_0000, 0x2_0008, 0xFFFF_FFFF];
 enum ArgumentCondition {
     Below(u64),
     Is(u64),
-    Above(u64),
     /// The argument must have none of the bits in this mask set.
     Without(u64),
 }
@@ -54,7 +59,6 @@ impl ArgumentCondition {
         let compared = match self {
             Self::Below(limit) => first.op(LinuxSeccompOperator::ScmpCmpLt).value(limit),
             Self::Is(number) => first.op(LinuxSeccompOperator::ScmpCmpEq).value(number),
-            Self::Above(limit) => first.op(LinuxSeccompOperator::ScmpCmpGt).value(limit),
             Self::Without(bits) => first.op(LinuxSeccompOperator::ScmpCmpMaskedEq).value(bits).value_two(0_u64),
         };
         compared.build().expect(oci::COMPLETE)
@@ -104,11 +108,12 @@ impl SeccompProfile {
         let mut allow = |call: &'static str, first: ArgumentCondition| {
             rules.push(SyscallRule { calls: [call].into(), errno: None, first: Some(first) });
         };
-        // Allow all socket address families except AF_ALG (38) and AF_VSOCK (40): those below 38,
-        // 39 itself, and those above 40.
+        // Allow all socket address families except AF_ALG and AF_VSOCK. "Above 40" would not do: the filter compares
+        // 64 bits, but the kernel only uses the lower 32.
         allow("socket", ArgumentCondition::Below(AF_ALG));
-        allow("socket", ArgumentCondition::Is(AF_ALG + 1));
-        allow("socket", ArgumentCondition::Above(AF_VSOCK));
+        for family in (AF_ALG + 1..=AF_MCTP).filter(|&family| family != AF_VSOCK) {
+            allow("socket", ArgumentCondition::Is(family));
+        }
         for personality in PERSONALITIES {
             allow("personality", ArgumentCondition::Is(personality));
         }
@@ -134,8 +139,9 @@ impl SeccompProfile {
     }
 
     /// Compiles the profile to a BPF program.
-    fn compile(&self) -> io::Result<Vec<u8>> {
+    fn compile(&self, layout: u32) -> io::Result<Vec<u8>> {
         let mut context = ScmpFilterContext::new(ScmpAction::Errno(EPERM)).map_err(io::Error::other)?;
+        context.set_ctl_optimize(layout).map_err(io::Error::other)?;
         for (_, architecture) in architectures() {
             context.add_arch(*architecture).map_err(io::Error::other)?;
         }
@@ -144,7 +150,6 @@ impl SeccompProfile {
             let compare = rule.first.map(|first| match first {
                 ArgumentCondition::Below(limit) => ScmpArgCompare::new(0, ScmpCompareOp::Less, limit),
                 ArgumentCondition::Is(number) => ScmpArgCompare::new(0, ScmpCompareOp::Equal, number),
-                ArgumentCondition::Above(limit) => ScmpArgCompare::new(0, ScmpCompareOp::Greater, limit),
                 ArgumentCondition::Without(bits) => ScmpArgCompare::new(0, ScmpCompareOp::MaskedEqual(bits), 0),
             });
             // System calls unknown to this version of libseccomp stay forbidden.
@@ -164,11 +169,11 @@ impl SeccompProfile {
     /// exist.
     pub(crate) fn ensure_compiled(&self, dir: &Path) -> io::Result<PathBuf> {
         let version = libseccomp::ScmpVersion::current().map_err(io::Error::other)?;
-        let name = Sha256::digest(format!("{version:?} {}", serde_json::to_string(&self.to_oci())?));
+        let name = Sha256::digest(format!("{version:?} {BINARY_TREE} {self:?}"));
         let path = dir.join(format!("{}.bpf", hex::encode(name)));
         if !path.exists() {
             fs::create_dir_all(dir)?;
-            disk::write_whole(&path, &self.compile()?)?;
+            disk::write_whole(&path, &self.compile(BINARY_TREE)?)?;
         }
         Ok(path)
     }
@@ -300,6 +305,52 @@ mod tests {
         assert!(sys::SeccompFilter::parse(&fs::read(&path).unwrap()).is_some());
         let other = SeccompProfile::new(&["CAP_SYS_ADMIN".to_owned()].into()).ensure_compiled(dir.path()).unwrap();
         assert_ne!(path, other);
+    }
+
+    /// Runs a filter for a system call, and returns its decision. Knows the classic BPF instructions that libseccomp emits.
+    fn decide(program: &[u8], architecture: u32, call: u32, argument: u64) -> u32 {
+        // The words of `struct seccomp_data`, on a little-endian CPU.
+        let data = [call, architecture, 0, 0, (argument & 0xFFFF_FFFF) as u32, (argument >> 32) as u32];
+        let (mut next, mut value) = (0, 0);
+        loop {
+            let [code, _, if_true, if_false, operand @ ..] = program.as_chunks::<8>().0[next];
+            let operand = u32::from_le_bytes(operand);
+            let jump = |condition| usize::from(if condition { if_true } else { if_false });
+            next += 1;
+            match u32::from(code) {
+                code if code == libc::BPF_LD | libc::BPF_ABS => value = data[operand as usize / 4],
+                code if code == libc::BPF_ALU | libc::BPF_AND => value &= operand,
+                code if code == libc::BPF_JMP | libc::BPF_JA => next += operand as usize,
+                code if code == libc::BPF_JMP | libc::BPF_JEQ => next += jump(value == operand),
+                code if code == libc::BPF_JMP | libc::BPF_JGT => next += jump(value > operand),
+                code if code == libc::BPF_JMP | libc::BPF_JGE => next += jump(value >= operand),
+                libc::BPF_RET => return operand,
+                code => panic!("unknown instruction {code:#x}"),
+            }
+        }
+    }
+
+    #[test]
+    fn binary_tree_decides_like_a_list() {
+        const LIST: u32 = 1;
+        // `AUDIT_ARCH_*` of x86-64, i386, AArch64 and ARM.
+        const ARCHITECTURES: [u32; 4] = [0xC000_003E, 0x4000_0003, 0xC000_00B7, 0x4000_0028];
+        // The calls of x32 and the private ones of ARM have high numbers.
+        let calls = || (0..600).chain(0x4000_0000..0x4000_0260).chain(0xF_0000..0xF_0010).chain([u32::MAX]);
+        let arguments = [0, 8, 9, AF_ALG, AF_ALG + 1, AF_VSOCK, CLONE_NAMESPACES, 0xFFFF_FFFF, 1 << 32];
+        for capabilities in [BTreeSet::new(), crate::container::spec::all_capabilities()] {
+            let [list, tree] = [LIST, BINARY_TREE].map(|it| SeccompProfile::new(&capabilities).compile(it).unwrap());
+            assert_ne!(list, tree);
+            let mut decisions = BTreeSet::new();
+            for (architecture, call) in ARCHITECTURES.into_iter().flat_map(|it| calls().map(move |call| (it, call))) {
+                for argument in arguments {
+                    let [expected, found] = [&list, &tree].map(|it| decide(it, architecture, call, argument));
+                    assert_eq!(found, expected, "call {call} of {architecture:#x} with {argument:#x}");
+                    decisions.insert(found);
+                }
+            }
+            assert_eq!(decisions.len(), 4, "it allows, fails in two ways, and kills for a foreign architecture");
+        }
     }
 
     #[test]

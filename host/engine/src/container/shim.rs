@@ -35,6 +35,7 @@ use crate::container::oom::{OomKillDetector, with_own_oom_score};
 use crate::container::program::{CODE_NOT_EXECUTABLE, ProgramError};
 use crate::container::runtime::{self, ExternalRuntime, RuntimeCli};
 use crate::container::runtime_errors::RuntimeErrorLog;
+use crate::container::small_namespace::SmallNamespace;
 use crate::container::spec::MOUNT_ERRORS;
 use crate::container::starter::{ProcessPrivileges, ProgramExecutor};
 use crate::container::state::ExitRecord;
@@ -77,6 +78,8 @@ pub(crate) struct ShimConfig {
     pub(crate) owner: Option<u32>,
     #[serde(default)]
     pub(crate) needs_lease: bool,
+    /// The mount namespace in which to call libcontainer. `None` selects the host's.
+    pub(crate) namespace: Option<SmallNamespace>,
 }
 
 /// The shim's response to the daemon.
@@ -167,7 +170,7 @@ fn start(dir: &Path) -> Result<std::convert::Infallible, StartFailure> {
         Some(runtime) => {
             let runner = RuntimeCli { runtime, root: &config.root };
             become_subreaper()
-                .and_then(|()| runner.run(&config.id, &config.bundle, dir, &stdio.streams()))
+                .and_then(|()| stdio.run_external(|streams| runner.run(&config.id, &config.bundle, dir, streams)))
                 .map(Pid::from_raw)
                 .map_err(|message| StartFailure::from_external_runtime(message, &config.bundle.join("config.json")))
         }
@@ -205,8 +208,6 @@ enum ContainerStdio {
     Terminal {
         listener: UnixListener,
         path: PathBuf,
-        /// The open directory that contains the socket.
-        dir: fs::File,
     },
 }
 
@@ -217,8 +218,7 @@ impl ContainerStdio {
             let path = dir.join("console.sock");
             let listener =
                 sys::listen(&path).map_err(|error| format!("cannot create the terminal's socket: {error}"))?;
-            let dir = fs::File::open(dir).map_err(|error| format!("cannot open the terminal's directory: {error}"))?;
-            return Ok(Self::Terminal { listener, path, dir });
+            return Ok(Self::Terminal { listener, path });
         }
         let (out_read, stdout) = pipe2(OFlag::O_CLOEXEC).map_err(text)?;
         let (err_read, stderr) = pipe2(OFlag::O_CLOEXEC).map_err(text)?;
@@ -247,15 +247,17 @@ impl ContainerStdio {
         })
     }
 
-    /// Returns the container's side of the standard streams, for an external runtime.
-    fn streams(&self) -> runtime::RuntimeStdio<'_> {
+    /// Runs an external runtime with the container's side of the standard streams.
+    fn run_external<T>(&self, run: impl FnOnce(&runtime::RuntimeStdio<'_>) -> Result<T, String>) -> Result<T, String> {
         match self {
-            Self::Pipes { stdin, stdout, stderr, .. } => runtime::RuntimeStdio::Pipes([stdin, stdout, stderr]),
-            // Socket paths are limited to 107 bytes, so refer to the console socket's directory by
-            // its short `/proc/PID/fd` path.
-            Self::Terminal { path, dir, .. } => {
+            Self::Pipes { stdin, stdout, stderr, .. } => run(&runtime::RuntimeStdio::Pipes([stdin, stdout, stderr])),
+            // Socket paths are limited to 107 bytes, so refer to the console socket's directory by its short `/proc/PID/fd`
+            // path. Only open it here: libcontainer's children would inherit it, and with it a way to the host's files.
+            Self::Terminal { path, .. } => {
+                let dir = fs::File::open(path.parent().unwrap_or(path))
+                    .map_err(|error| format!("cannot open the terminal's directory: {error}"))?;
                 let here = format!("/proc/{}/fd/{}", std::process::id(), dir.as_raw_fd());
-                runtime::RuntimeStdio::Terminal(Path::new(&here).join(path.file_name().unwrap_or_default()))
+                run(&runtime::RuntimeStdio::Terminal(Path::new(&here).join(path.file_name().unwrap_or_default())))
             }
         }
     }
@@ -341,7 +343,14 @@ fn create_container(config: &ShimConfig, stdio: &ContainerStdio) -> Result<Pid, 
         // cgroup path in the OCI spec is not absolute.
         .with_systemd(true)
         .with_detach(true);
-    let mut container = with_own_oom_score(|| builder.build())
+    let build = || with_own_oom_score(|| builder.build());
+    let built = match &config.namespace {
+        Some(namespace) => {
+            namespace.run(build).map_err(|error| format!("cannot return to the host's mount namespace: {error}"))?
+        }
+        None => build(),
+    };
+    let mut container = built
         .map_err(|error| take_mount_errors(&config.bundle).unwrap_or_else(|| fail(error)))
         .map_err(|reason| StartFailure::from_libcontainer(reason, &errors))?;
     let pid = container.pid().ok_or_else(|| "the container has no process".to_owned());
@@ -504,7 +513,9 @@ fn exec(dir: &Path) -> Result<(Pid, StdioFds, Option<Duration>), StartFailure> {
         Some(runtime) => {
             let runner = RuntimeCli { runtime, root: &config.root };
             become_subreaper()
-                .and_then(|()| runner.exec(&config.id, &config.process_path, dir, &stdio.streams()))
+                .and_then(|()| {
+                    stdio.run_external(|streams| runner.exec(&config.id, &config.process_path, dir, streams))
+                })
                 .map_err(|message| StartFailure::from_external_runtime(message, &config.process_path))
         }
     };

@@ -16,7 +16,7 @@ use nix::sys::resource::{Resource, getrlimit};
 use serde::Deserialize as _;
 use serde::de::value::{Error as NameError, StrDeserializer};
 
-use crate::container::cgroup::{Cgroup, has_cgroups_v2, remove_cpusets};
+use crate::container::cgroup::{self, Cgroup, has_cgroups_v2, remove_cpusets};
 use crate::container::config::{ContainerConfig, FileMount, MountSource, NamespaceMode, NetworkMode, SharedMemoryMode};
 use crate::container::id_map::UserRemap;
 use crate::container::limits::resources;
@@ -441,6 +441,25 @@ fn protected_paths(config: &ContainerConfig) -> [Vec<String>; 2] {
     [config.masked_paths(), read_only].map(|paths| paths.into_iter().flatten().filter(is_needed).collect())
 }
 
+/// Returns the mounts that show a container its own cgroups. `access` is `ro` or `rw`.
+fn own_cgroup_mounts(config: &ContainerConfig, own: &Cgroup, access: &str) -> Vec<Mount> {
+    let joins_processes = matches!(config.pid_mode, NamespaceMode::Container(_));
+    if has_cgroups_v2() || config.runtime.is_some() || !joins_processes {
+        return vec![oci::mount(cgroup::ROOT, "cgroup", "cgroup", &["nosuid", "noexec", "nodev", "relatime", access])];
+    }
+
+    // With cgroup v1, libcontainer looks up the container's process id in the host's `/proc`. That only works reliably for
+    // the id 1. So bind the hierarchies in which programs look for their limits.
+    let mut mounts = vec![oci::mount(cgroup::ROOT, "tmpfs", "tmpfs", &["nosuid", "noexec", "nodev", "mode=755"])];
+    for controller in ["cpu", "cpuacct", "cpuset", "memory", "pids"] {
+        if cgroup::has_cgroup_controller(controller) {
+            let hierarchy = format!("{}/{controller}", cgroup::ROOT);
+            mounts.push(oci::mount(&hierarchy, "bind", own.dir(Path::new(&hierarchy)), &["rbind", access]));
+        }
+    }
+    mounts
+}
+
 /// Returns the default mounts, except those that the container's own mounts replace.
 fn system_mounts(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Vec<Mount> {
     let mount =
@@ -457,9 +476,11 @@ fn system_mounts(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Vec<Mo
             &["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620", &terminal_group],
         ),
         mount("/sys", "sysfs", "sysfs", &["nosuid", "noexec", "nodev", access]),
-        mount("/sys/fs/cgroup", "cgroup", "cgroup", &["nosuid", "noexec", "nodev", "relatime", access]),
     ];
     let own_mount = |target: &str| config.mounts.iter().any(|mount| mount.target.trim_end_matches('/') == target);
+    if !own_mount(cgroup::ROOT) {
+        mounts.extend(own_cgroup_mounts(config, inputs.cgroup, access));
+    }
     if config.ipc_mode == NamespaceMode::Host {
         mounts.push(match Path::new("/dev/mqueue").exists() {
             true => mount("/dev/mqueue", "bind", "/dev/mqueue", &["rbind"]),

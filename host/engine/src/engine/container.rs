@@ -165,6 +165,10 @@ impl Container {
         self.config().name.clone()
     }
 
+    pub(super) fn has_name(&self, name: &str) -> bool {
+        self.config.lock().expect("no thread panics while holding the lock").name == name
+    }
+
     /// Returns a copy of the state. A borrow would keep the state locked.
     pub(super) fn state(&self) -> ContainerState {
         self.state.borrow().clone()

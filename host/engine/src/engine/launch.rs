@@ -40,6 +40,7 @@ use crate::container::mount_setup::{
 use crate::container::rootfs::ContainerDirs;
 use crate::container::runtime::RuntimeCli;
 use crate::container::shim::{self, ShimConfig};
+use crate::container::small_namespace::SmallNamespace;
 use crate::container::spec::{self, OciSpecInputs};
 use crate::container::starter::ProcessPrivileges;
 use crate::container::state::{ContainerState, RunningState};
@@ -74,6 +75,10 @@ impl Launcher {
 
     /// Starts a container and returns its running state.
     pub(super) async fn launch(&self, container: &Arc<Container>) -> io::Result<RunningState> {
+        // If the previous daemon has crashed during this container's start, its process may run without a record.
+        if has_runtime_state(&self.runtimes.state_dir(None).join(&container.id)) {
+            self.release_resources(container).await;
+        }
         let config = with_links(&self.table, container.config())?;
         container.dirs.create_run_dirs()?;
         self.mounter.ensure_id_map_mounts(container)?;
@@ -169,6 +174,7 @@ impl Launcher {
             oom_file: cgroup.oom_counter_file(),
             owner: None,
             needs_lease: container.config().needs_lease,
+            namespace: None,
         })
     }
 
@@ -430,7 +436,8 @@ fn prepare(
     let privileges = config.uses_process_privileges().then(|| ProcessPrivileges::take_from(&mut spec));
     let owner = config.runtime.is_none().then(|| dirs.host_user(user.uid)).transpose()?;
     let log = forward::check_reachable(&config.log, &external.shim.log_subject)?;
-    let shim = ShimConfig { log, privileges, owner, ..external.shim };
+    let namespace = SmallNamespace::plan(config, &spec, &[&dirs.data, &external.shim.root]);
+    let shim = ShimConfig { log, privileges, owner, namespace, ..external.shim };
     disk::write_unsynced(&dirs.data.join("config.json"), &serde_json::to_vec(&spec)?)?;
     disk::write_unsynced(&dirs.data.join("shim.json"), &serde_json::to_vec(&shim)?)?;
     for path in dirs.exit_files().into_iter().chain([dirs.data.join(crate::container::rootfs::SHUTDOWN_MARKER)]) {

@@ -35,7 +35,7 @@ impl ContainerTable {
     pub(super) fn find(&self, name: &str) -> Result<Arc<Container>, EngineError> {
         let containers = self.lock();
         let bare = name.strip_prefix('/').unwrap_or(name);
-        let exact = containers.get(bare).or_else(|| containers.values().find(|c| c.name() == bare));
+        let exact = containers.get(bare).or_else(|| containers.values().find(|container| container.has_name(bare)));
         let found = exact.cloned().or_else(|| {
             let mut matching = containers.range(bare.to_owned()..).take_while(|(id, _)| id.starts_with(bare));
             let first = matching.next().filter(|_| !bare.is_empty());

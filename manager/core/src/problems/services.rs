@@ -40,7 +40,10 @@ fn count_run(tables: &Tables, service: &Service, tasks: &[&Task]) -> TaskCounts 
     let count = |counts: &dyn Fn(&Task) -> bool| tasks.iter().filter(|task| counts(task)).count() as u64;
     // Count slots instead of tasks: during an update, a slot can have both an old and a new task.
     let slots = |counts: &dyn Fn(&Task) -> bool| {
-        tasks.iter().filter(|task| counts(task)).map(|task| task.slot).collect::<BTreeSet<_>>().len() as u64
+        let mut slots = Vec::from_iter(tasks.iter().filter(|task| counts(task)).map(|task| task.slot));
+        slots.sort_unstable();
+        slots.dedup();
+        slots.len() as u64
     };
     let is_live = |task: &Task| node_of(tables, task).is_some_and(|node| !node.is_down_for(task.id));
     let runs = |task: &Task| task.status.state == TaskState::Running && task.desired_state.is_wanted() && is_live(task);

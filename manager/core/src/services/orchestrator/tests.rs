@@ -62,6 +62,19 @@ fn service_is_scaled_and_a_second_plan_changes_nothing() {
     assert_eq!((world.running().as_str(), world.tables.tasks.len()), ("", 0));
 }
 
+/// Counts instead of measuring the time, which depends on the machine. After an improvement, lower the number.
+#[test]
+fn plan_for_1000_tasks_allocates_at_most_a_fifth_more_than_it_did() {
+    const ALLOCATIONS: u64 = 10_725;
+    let world = World::new(100, replicated(1000));
+    let mut actions = 0;
+    let counted = allocation_counter::measure(|| {
+        actions = plan(&world.tables, world.now, &mut TaskId::random).transaction.actions.len();
+    });
+    assert!(actions >= 1000);
+    assert!(counted.count_total <= ALLOCATIONS * 6 / 5, "{} allocations", counted.count_total);
+}
+
 #[test]
 fn global_service_has_one_task_on_each_available_node() {
     let mut world = World::new(3, ServiceSpec { mode: ServiceMode::Global, ..replicated(0) });
