@@ -20,7 +20,7 @@ const SWARM_TIMEOUT: Duration = Duration::from_secs(240);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Implementation {
     Skep,
-    /// dockerd from Debian 13, with its own containerd.
+    /// The newest dockerd that Debian has, with its own containerd.
     Docker,
 }
 
@@ -90,7 +90,9 @@ impl<'a> Daemon<'a> {
 
     pub(crate) fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(&self.client[0]);
-        command.args(&self.client[1..]).args(args).env("DOCKER_BUILDKIT", "0").stdin(Stdio::null());
+        command.args(&self.client[1..]).args(args).stdin(Stdio::null());
+        // This directory has the plugin buildx.
+        command.env("DOCKER_CONFIG", repository().join("target/newest/docker-config"));
         command
     }
 

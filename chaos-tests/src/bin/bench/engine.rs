@@ -5,10 +5,10 @@ use std::io::Read as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use skep_chaos_tests::TestCluster;
+use skep_chaos_tests::{Host, TestCluster};
 
-use crate::daemon::{Daemon, Implementation, REGISTRY};
-use crate::results::{Unit, record, record_median};
+use crate::daemon::{Daemon, Implementation, REGISTRY, measures_baselines};
+use crate::results::{Unit, record, record_median, record_time};
 
 pub(crate) const RUN: &str = "`docker run --rm IMAGE true`";
 const ROUNDS: usize = 15;
@@ -32,6 +32,9 @@ pub(crate) fn engine() {
     let run = |daemon: &Daemon<'_>| daemon.run(&["run", "--rm", "busybox", "true"]);
     compare(RUN, &servers, run);
     compare("`skep run --rm IMAGE true`", &[&own_client], run);
+    if measures_baselines() {
+        record_median("`skep run --rm IMAGE true`", "`crun run`, without a network or an image", crun(cluster.host(1)));
+    }
     for daemon in &servers {
         daemon.run(&["run", "-d", "--name", "box", "busybox", "sleep", "100000"]);
     }
@@ -44,6 +47,70 @@ pub(crate) fn engine() {
         log_throughput(daemon);
         daemon.run(&["rm", "-f", "box"]);
     }
+}
+
+/// Returns the times that crun takes to run `true` in the files of the image. No engine can start a container faster.
+fn crun(host: &Host) -> Vec<Duration> {
+    let dir = host.dir().display();
+    let script = format!(
+        "umount --quiet /sys/fs/cgroup/unified # crun refuses a mix of cgroup v1 and v2.
+         set -e; cd {dir}; crun spec
+         sed -i 's/\"terminal\": true/\"terminal\": false/; s/\"sh\"/\"true\"/; s/\"rootfs\"/\"busybox-root\"/' config.json
+         for round in $(seq {ROUNDS}); do
+             start=$EPOCHREALTIME; crun --root {dir}/crun --cgroup-manager disabled run floor; echo $start $EPOCHREALTIME
+         done"
+    );
+    let output = host.exec("unshare", &["--mount", "env", "LC_ALL=C", "bash", "-c", &script]);
+    assert!(output.success, "{}", output.stderr);
+    let seconds: Vec<f64> = output.stdout.split_whitespace().map(|text| text.parse().expect("a time")).collect();
+    seconds.chunks(2).map(|pair| Duration::from_secs_f64(pair[1] - pair[0])).collect()
+}
+
+/// Measures the CPU time of a health check that does almost nothing. It includes all processes and the kernel.
+pub(crate) fn health_checks() {
+    const CONTAINERS: usize = 10;
+    const DURATION: Duration = Duration::from_secs(20);
+    for implementation in Implementation::all() {
+        let cluster = TestCluster::new(1);
+        let daemon = Daemon::new(cluster.host(1), implementation);
+        daemon.start();
+        daemon.import_busybox();
+        let log = cluster.host(1).dir().join("checks");
+        std::fs::write(&log, "").expect("the host's directory is writable");
+        let checks = || std::fs::metadata(&log).expect("the file exists").len();
+
+        // Runs containers with these options, and returns the CPU time and the number of checks.
+        let measure = |options: &[&str]| {
+            let names: Vec<String> = (0..CONTAINERS).map(|number| format!("checked{number}")).collect();
+            let mount = format!("{}:/checks", log.display());
+            for name in &names {
+                daemon.run(
+                    &[&["run", "-d", "--name", name, "-v", &mount], options, &["busybox", "sleep", "999"]].concat(),
+                );
+            }
+            std::thread::sleep(Duration::from_secs(2));
+            let before = (busy_time(), checks());
+            std::thread::sleep(DURATION);
+            let measured = (busy_time() - before.0, checks() - before.1);
+            daemon.run(&["rm", "-f"].into_iter().chain(names.iter().map(String::as_str)).collect::<Vec<_>>());
+            measured
+        };
+        let (idle, _) = measure(&[]);
+        let (busy, count) = measure(&["--health-cmd", "echo >>/checks", "--health-interval", "500ms"]);
+        record_time(
+            "CPU time of a health check, with cgroup v2",
+            daemon.name,
+            busy.saturating_sub(idle).div_f64(count as f64),
+        );
+    }
+}
+
+/// Returns the time that all CPUs have worked since the boot (proc_stat(5)).
+fn busy_time() -> Duration {
+    let stat = std::fs::read_to_string("/proc/stat").expect("/proc is mounted");
+    let ticks: Vec<u64> = stat.split_whitespace().skip(1).take(7).map(|it| it.parse().expect("a number")).collect();
+    let [user, nice, system, _idle, _iowait, irq, softirq] = ticks[..] else { panic!("/proc/stat is too short") };
+    Duration::from_millis(10 * (user + nice + system + irq + softirq))
 }
 
 /// Measures how long it takes to pull a large image from a registry on the same host, and how long
@@ -137,7 +204,7 @@ fn compare(name: &str, daemons: &[&Daemon<'_>], work: impl Fn(&Daemon<'_>) -> Du
     }
 }
 
-/// Builds a Dockerfile of 20 steps without and with the build cache.
+/// Builds a Dockerfile of 20 steps with buildx, without and with the build cache.
 fn build(daemons: &[&Daemon<'_>], dir: &Path) {
     let context = dir.join("twenty");
     std::fs::create_dir_all(&context).expect("the host's directory is writable");
@@ -152,7 +219,8 @@ fn build(daemons: &[&Daemon<'_>], dir: &Path) {
         let mut times = vec![Vec::new(); daemons.len()];
         for _ in 0..5 {
             for (daemon, times) in daemons.iter().zip(&mut times) {
-                times.push(daemon.run(&[&["build", "-q", "-t", "twenty"], flags, &[context.as_str()]].concat()));
+                let build = ["buildx", "build", "--load", "-q", "-t", "twenty"];
+                times.push(daemon.run(&[&build[..], flags, &[context.as_str()]].concat()));
             }
         }
         for (daemon, times) in daemons.iter().zip(times) {

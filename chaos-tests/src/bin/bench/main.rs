@@ -21,6 +21,7 @@ mod pages;
 mod proxy;
 mod results;
 mod scale;
+mod stores;
 mod swarm;
 mod volume_costs;
 mod volumes;
@@ -28,6 +29,7 @@ mod withdrawal;
 
 use std::fs;
 use std::os::unix::process::CommandExt as _;
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -39,17 +41,24 @@ type Benchmark = (&'static str, &'static str, fn());
 /// The benchmarks that have no figures in a table, and only run when they are named.
 const ON_REQUEST: [&str; 2] = ["packet-paths", "rejoin"];
 
-const BENCHMARKS: [Benchmark; 30] = [
+/// The benchmarks whose figures depend on the version of cgroups. They use v2, as most hosts do.
+const WITH_CGROUP_V2: [&str; 2] = ["full-node", "health-checks"];
+
+const SNAPSHOT_VARIABLE: &str = "SKEP_SNAPSHOT_INTERVAL";
+
+const BENCHMARKS: [Benchmark; 32] = [
     ("cluster", "one-node", swarm::one_node),
     ("cluster", "leader-killed", swarm::leader_killed),
     ("cluster", "leader-cut", swarm::leader_cut),
     ("cluster", "leader-stopped", swarm::clean_stop),
     ("cluster", "lost-node", swarm::lost_node),
     ("cluster", "writes", swarm::writes),
+    ("cluster", "rolling-update", swarm::rolling_update),
     ("cluster", "withdrawal", withdrawal::withdrawal),
     ("cluster", "application", application::application),
     ("cluster", "image-sharing", image_sharing::image_sharing),
     ("one host", "engine", engine::engine),
+    ("one host", "health-checks", engine::health_checks),
     ("one host", "pull", engine::pull),
     ("networks", "overlay", overlay::overlay),
     ("networks", "mesh", mesh::mesh),
@@ -74,19 +83,37 @@ const BENCHMARKS: [Benchmark; 30] = [
 
 fn main() {
     assert!(is_root(), "the benchmark creates namespaces and containers and needs root");
-    // With this variable, the first error that a process handles sorts all unwind tables, which takes up to 0.5 s.
-    if std::env::var_os("RUST_BACKTRACE").is_some() {
+    if std::env::var_os("RUST_BACKTRACE").is_some() || std::env::var_os(SNAPSHOT_VARIABLE).is_none() {
         let mut command = Command::new(std::env::current_exe().expect("the path of this program is known"));
-        let error = command.args(std::env::args_os().skip(1)).env_remove("RUST_BACKTRACE").exec();
+        // With this variable, the first error that a process handles sorts all unwind tables, which takes up to 0.5 s.
+        command.env_remove("RUST_BACKTRACE");
+        // The hosts of the tests take a snapshot every 200 writes. This is the daemon's own default.
+        command.env(SNAPSHOT_VARIABLE, "10000");
+        let error = command.args(std::env::args_os().skip(1)).exec();
         panic!("cannot run the benchmark again: {error}");
     }
     let Some(wanted) = std::env::args().nth(1) else { return run_all() };
     let Some((.., measure)) = BENCHMARKS.iter().find(|(_, name, ..)| *name == wanted) else {
         panic!("unknown benchmark: choose one of {:?}", BENCHMARKS.map(|(_, name, ..)| name));
     };
+    if WITH_CGROUP_V2.contains(&wanted.as_str()) && !Path::new("/sys/fs/cgroup/cgroup.controllers").exists() {
+        panic!("cannot mount cgroup v2: {}", run_again_with_cgroup_v2());
+    }
     skep_chaos_tests::poll_quickly();
     println!("\n{wanted}, with {}", program().display());
     measure();
+}
+
+/// Replaces this process by the same benchmark, in a mount namespace that only has cgroup v2. The controllers stay with
+/// the host's v1, so containers get no limits. Only returns on failure.
+fn run_again_with_cgroup_v2() -> std::io::Error {
+    let script = "umount --recursive /sys/fs/cgroup && mount -t cgroup2 cgroup2 /sys/fs/cgroup && exec \"$@\"";
+    let this = std::env::current_exe().expect("the path of this program is known");
+    Command::new("unshare")
+        .args(["--mount", "sh", "-c", script, "sh"])
+        .arg(this)
+        .args(std::env::args_os().skip(1))
+        .exec()
 }
 
 fn run_all() {
@@ -104,7 +131,7 @@ fn run_all() {
 
 /// Runs a benchmark, unless it has figures that are newer than the binary. Returns whether it has figures now.
 fn run(name: &str) -> bool {
-    let modified = |path: &std::path::Path| fs::metadata(path).and_then(|file| file.modified()).ok();
+    let modified = |path: &Path| fs::metadata(path).and_then(|file| file.modified()).ok();
     if modified(&results::file(name)) > modified(&program()) {
         return true;
     }

@@ -9,10 +9,11 @@ use skep_chaos_tests::repository;
 use crate::results::{Figure, SKEP, figures, rounded};
 
 /// The figures in the chart, with their shorter titles.
-const CHARTED: [(&str, &str); 6] = [
+const CHARTED: [(&str, &str); 7] = [
     (crate::swarm::SERVICE_START, "Start a service"),
     (crate::swarm::SCALE_UP, "Scale to 100 tasks"),
     (crate::swarm::LEADER_KILLED, "Pause after the leader dies"),
+    ("writes per second, 64 at a time", "Writes per second"),
     (crate::swarm::LOST_NODE, "Replace a lost node's tasks"),
     (crate::swarm::IDLE_MEMORY, "Memory of an idle manager"),
     (crate::engine::RUN, "docker run --rm"),
@@ -99,7 +100,7 @@ fn table(rows: &[Row]) -> String {
     text
 }
 
-/// Draws a pair of bars for each of [`CHARTED`]. The colours work on light and on dark pages.
+/// Draws the bars of Skep and of its best peer for each of [`CHARTED`]. The colours work on light and on dark pages.
 fn chart(rows: &[Row]) -> String {
     let height = CHARTED.len() * PAIR_HEIGHT + 30;
     let mut svg = format!(
@@ -107,9 +108,10 @@ fn chart(rows: &[Row]) -> String {
          font-family='sans-serif' font-size='13' fill='#768390'>\n"
     );
     for (index, (what, title)) in CHARTED.into_iter().enumerate() {
-        let row = rows.iter().find(|row| row.skep.what == what).unwrap_or_else(|| panic!("{what} is missing"));
-        let own = &row.skep;
-        let baseline = row.baseline.as_ref().unwrap_or_else(|| panic!("{what} has no baseline"));
+        let pairs = rows.iter().filter(|row| row.skep.what == what);
+        let pairs = pairs.filter_map(|row| Some((&row.skep, row.baseline.as_ref()?)));
+        let strongest = pairs.min_by(|a, b| a.0.advantage_over(a.1).total_cmp(&b.0.advantage_over(b.1)));
+        let (own, baseline) = strongest.unwrap_or_else(|| panic!("{what} has no baseline"));
         let top = index * PAIR_HEIGHT + 4;
         // Writing to a string cannot fail.
         let _ = writeln!(svg, "<text x='200' y='{}' text-anchor='end'>{title}</text>", top + 21);
@@ -121,9 +123,12 @@ fn chart(rows: &[Row]) -> String {
                  <text x='{:.0}' y='{}'>{figure}  {}</text>",
                 216.0 + len,
                 y + 12,
-                figure.subject
+                figure.subject.split(',').next().unwrap_or_default()
             );
         }
     }
-    svg + &format!("<text x='210' y='{}'>Shorter is better. Both ran on the same machine.</text>\n</svg>\n", height - 8)
+    svg + &format!(
+        "<text x='210' y='{}'>Skep and the best peer, on one machine. Shorter is better, except for writes.</text>\n</svg>\n",
+        height - 8
+    )
 }

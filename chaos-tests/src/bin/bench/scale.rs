@@ -91,7 +91,6 @@ impl LargeCluster {
         setrlimit(Resource::RLIMIT_NOFILE, files_max, files_max).expect("the limit can be raised");
         let hosts = TestCluster::new(5);
         for host in hosts.hosts().take(4) {
-            host.set_daemon_env("SKEP_SNAPSHOT_INTERVAL", "10000");
             host.start_daemon();
         }
         hosts.host(1).ok(&["swarm", "init", "--advertise-addr", hosts.host(1).addr(), "--availability", "pause"]);
@@ -371,7 +370,7 @@ pub(crate) fn full_node() {
     // Measure a node at rest: it checks the ports of each new task for a minute.
     std::thread::sleep(Duration::from_secs(62));
     let full = time_to_run(host, 9, |name| spec(name, 0));
-    let what = format!("a real node with {count} services starts one more");
+    let what = format!("a real node with {count} services starts one more, with cgroup v2");
     record_time(&what, SKEP, full);
     record_time(&what, "an empty node", empty);
 }

@@ -7,7 +7,7 @@ use skep_chaos_tests::{LIMIT, TestCluster, wait_until};
 
 use crate::daemon::{Daemon, Implementation, await_nodes, form_swarm, leader};
 use crate::results::{SKEP, Unit, record, record_median, record_time};
-use crate::{kilobytes, memory, report};
+use crate::{kilobytes, memory, report, stores};
 
 /// Returns the number of trials. Docker gets only 3, because it needs about a minute for each
 /// election or lost node.
@@ -99,14 +99,13 @@ fn write(daemon: &Daemon<'_>, value: &str) -> bool {
 
 pub(crate) fn leader_killed() {
     lost_leader(LEADER_KILLED, |daemon| daemon.kill(), |daemon| daemon.start());
+    stores::failover_of_peers(LEADER_KILLED, true);
 }
 
 pub(crate) fn leader_cut() {
-    lost_leader(
-        "first write after the leader is disconnected",
-        |daemon| daemon.host.disconnect(),
-        |daemon| daemon.host.reconnect(),
-    );
+    const WHAT: &str = "first write after the leader is disconnected";
+    lost_leader(WHAT, |daemon| daemon.host.disconnect(), |daemon| daemon.host.reconnect());
+    stores::failover_of_peers(WHAT, false);
 }
 
 /// Time that the kernel needs to resolve the address of a reconnected host again (ARP retries take
@@ -130,7 +129,8 @@ fn lost_leader(what: &str, fail: fn(&Daemon<'_>), restore: fn(&Daemon<'_>)) {
             await_nodes(&daemons[lost], 3);
             std::thread::sleep(ARP_DELAY);
         }
-        record_median(what, implementation.name(), times);
+        let timers = if implementation == Implementation::Docker { ", election after 10 to 20 s" } else { "" };
+        record_median(what, &format!("{}{timers}", implementation.name()), times);
     }
 }
 
@@ -191,52 +191,46 @@ pub(crate) fn lost_node() {
     }
 }
 
-/// Measures commits per second while clients create configs over the API.
+/// Measures durable writes per second. For Skep and Docker, a write creates a config.
 pub(crate) fn writes() {
-    const DURATION: Duration = Duration::from_secs(5);
     for implementation in Implementation::all() {
         let cluster = TestCluster::new(3);
         let daemons = swarm(&cluster, implementation, 3);
-        let leader_daemon = &daemons[leader(&daemons)];
-        for clients in [1, 64] {
-            let before = log_activity(leader_daemon);
-            let start = Instant::now();
-            let written: usize = std::thread::scope(|scope| {
-                let writers: Vec<_> = (0..clients)
-                    .map(|client| scope.spawn(move || write_configs(leader_daemon, clients, client, start + DURATION)))
-                    .collect();
-                writers.into_iter().map(|writer| writer.join().expect("no writer panics")).sum()
-            });
-            let seconds = start.elapsed().as_secs_f64();
-            let after = log_activity(leader_daemon);
-            let (entries, flushes) = (after.0 - before.0, after.1 - before.1);
-            let what = format!("writes per second, {clients} at a time");
-            record(&what, implementation.name(), written as f64 / seconds, Unit::PerSecond);
-            if implementation == Implementation::Skep {
-                println!("  {:.0} flushes per second, {:.1} entries per flush", flushes / seconds, entries / flushes);
+        let leader = &daemons[leader(&daemons)];
+        stores::record_writes(implementation.name(), || {
+            let mut api = leader.api();
+            move |name: &str| {
+                let response = api.post("/v1.41/configs/create", &json!({"Name": name, "Data": stores::VALUE}));
+                assert_eq!(response.expect("the daemon responds").status, 201);
             }
+        });
+    }
+    stores::writes_of_peers();
+}
+
+/// Measures the command that updates a web server, one task at a time. It includes the last task's monitoring window of 5 s.
+pub(crate) fn rolling_update() {
+    for implementation in Implementation::all() {
+        let cluster = TestCluster::new(1);
+        let daemon = &swarm(&cluster, implementation, 1)[0];
+        let run = |command: &str| daemon.run(&Vec::from_iter(command.split_whitespace()));
+
+        // Docker needs IPVS for a published port, and not every kernel has it.
+        let port = if implementation == Implementation::Skep { "-p 8080:80" } else { "" };
+        run(&format!(
+            "service create -d --no-resolve-image --name web --stop-signal KILL --replicas 10 {port} busybox busybox httpd -f"
+        ));
+        daemon.await_replicas("web", 10);
+
+        for order in ["stop-first", "start-first"] {
+            let update = || run(&format!("service update -q --no-resolve-image --force --update-order {order} web"));
+            record_median(
+                &format!("rolling update of 10 tasks, {order}"),
+                daemon.name,
+                vec![update(), update(), update()],
+            );
         }
     }
-}
-
-fn write_configs(daemon: &Daemon<'_>, clients: usize, client: usize, until: Instant) -> usize {
-    let mut api = daemon.api();
-    let mut written = 0;
-    while Instant::now() < until {
-        let config = json!({ "Name": format!("c{clients}-{client}-{written}"), "Data": "c2l4dGVlbiBieXRlcy4u" });
-        let response = api.post("/v1.41/configs/create", &config).expect("the daemon responds");
-        assert_eq!(response.status, 201, "{response:?}");
-        written += 1;
-    }
-    written
-}
-
-/// Returns the numbers of Raft log entries and disk flushes since the daemon started.
-fn log_activity(daemon: &Daemon<'_>) -> (f64, f64) {
-    let metrics =
-        if daemon.implementation == Implementation::Skep { daemon.host.metrics() } else { Default::default() };
-    let counter = |name: &str| metrics.iter().find(|(key, _)| key.starts_with(name)).map_or(0.0, |(_, value)| *value);
-    (counter("swarm_raft_log_entries"), counter("swarm_raft_log_flushes"))
 }
 
 /// Measures how much memory a manager needs per stored task. The tasks stay pending.
