@@ -316,7 +316,7 @@ impl Client {
         read_json(self.send(Method::GET, path).await?).await
     }
 
-    /// Like [`get`](Self::get), but three times as fast for a response of megabytes. Each use adds a parser to the binary.
+    /// Like [`get`](Self::get), but faster for a response of megabytes. Each use adds a parser to the binary.
     pub(crate) async fn get_large<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
         let bytes = self.send(Method::GET, path).await?.into_body().collect().await?.to_bytes();
         // Skep's daemon sends exactly what the type describes. Only dockerd needs Go's rules, such as `null` for a list.

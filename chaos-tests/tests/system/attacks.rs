@@ -94,6 +94,71 @@ fn containers_cannot_overwrite_the_host_s_runtime() {
     host.ok(&["rm", "-f", "attacker"]);
 }
 
+/// A C program that keeps looking at all other processes. It reports one that can read the file in its argument, or that has
+/// more capabilities than the program itself.
+const SPY: &str = r#"
+#include <dirent.h>
+#include <linux/capability.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+static unsigned capabilities(int pid) {
+    struct __user_cap_header_struct header = { _LINUX_CAPABILITY_VERSION_3, pid };
+    struct __user_cap_data_struct sets[2];
+    return syscall(SYS_capget, &header, sets) ? 0 : sets[0].permitted;
+}
+int main(int count, char **arguments) {
+    setbuf(stdout, NULL);
+    puts("ready");
+    for (int newest = 1;;) {
+        DIR *proc = opendir("/proc");
+        for (struct dirent *entry; (entry = readdir(proc));) {
+            char path[600];
+            int pid = atoi(entry->d_name);
+            if (pid < 2) continue;
+            snprintf(path, sizeof path, "/proc/%d/root%s", pid, arguments[1]);
+            if (!access(path, R_OK)) puts("escaped through the root directory");
+            if (capabilities(pid) & ~capabilities(0)) puts("escaped through capabilities");
+            if (pid > newest) newest = pid, puts("seen");
+        }
+        closedir(proc);
+    }
+}
+"#;
+
+/// CVE-2016-9962: a container with `SYS_PTRACE` takes over a process of the runtime that is entering it.
+#[test]
+fn container_never_traces_a_process_that_is_not_confined_yet() {
+    require_root!();
+    let fixture = SecurityFixture::new(1);
+    let host = fixture.host();
+    let spy = fixture.compile("spy", SPY);
+    host.import("hostile", &[], |root| {
+        fs::copy(&spy, root.join("bin/spy")).unwrap();
+    });
+    host.ok(&["run", "-d", "--name", "app", "busybox", "sleep", "1000"]);
+    let flags = ["--cap-add", "SYS_PTRACE", "--pid", "container:app"];
+    fixture.attack(&flags, "hostile", &format!("exec spy {}/secret", fixture.path()));
+    let log = || host.ok(&["logs", "attacker"]);
+    wait_until("the attacker runs", LIMIT, || (log().contains("ready"), log()));
+
+    wait_until("the attacker has seen ten execs", LIMIT, || {
+        host.ok(&["exec", "app", "sleep", "0.02"]);
+        host.ok(&["exec", "-t", "attacker", "sleep", "0.02"]);
+        (log().matches("seen").count() > 10, log())
+    });
+    assert_eq!(log().lines().find(|line| line.contains("escaped")), None);
+
+    // A container's first process is visible from its first step on, so no other container may join.
+    for peer in ["container:app", "container:attacker"] {
+        let joined = host.run(&["run", "--rm", "--pid", peer, "busybox", "true"]);
+        assert!(joined.stderr.contains("container attacker has the capability SYS_PTRACE"), "{joined:?}");
+    }
+    host.ok(&["kill", "attacker"]);
+    host.ok(&["run", "--rm", "--pid", "container:app", "busybox", "true"]);
+}
+
 /// CVE-2024-21626: a leaked file descriptor gives a container access to the host's files.
 #[test]
 fn no_file_descriptors_leak_into_containers() {

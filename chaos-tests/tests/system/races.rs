@@ -84,9 +84,9 @@ fn exec_during_an_exit_reports_that_the_container_has_stopped() {
     let host = cluster.host(1);
     let mut api = host.api();
     let id = create(host, &json!({"Image": "busybox", "Cmd": ["sleep", "0.1"]}));
-    // The race can leave a socket in the runtime's state directory. That is rare, so create one here.
+    // A crash during a start can leave the runtime's state directory without a state.
     let state = host.dir().join("run/state").join(&id);
-    std::fs::create_dir_all(&state).and_then(|()| std::fs::write(state.join("tenant-notify.sock"), "")).unwrap();
+    std::fs::create_dir_all(&state).and_then(|()| std::fs::write(state.join("notify.sock"), "")).unwrap();
     let path = format!("/containers/{id}");
     for _ in 0..25 {
         let start = api.post(&format!("{path}/start"), &Value::Null).unwrap();

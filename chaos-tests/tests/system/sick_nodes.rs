@@ -245,7 +245,6 @@ fn only_task_that_fills_the_disk_is_paused_and_keeps_its_files() {
     shell.awaits("skep why", "it has paused task");
     follow("rm");
     shell.awaits("skep exec hog sh -c 'test -e /app || echo empty'", "empty");
-    shell.ok(&format!("test $(find {} -xdev -name 'tenant-*' | wc -l) -lt 3", cluster.host(1).dir().display()));
 
     let sizes = "skep system df --format '{{.Size}}' | tr -d ' B' | tr k K | numfmt --from=auto | awk '{sum += $1} END {print sum}'";
     let totals = shell.ok(&format!("{sizes}; du -sxB1 {} | cut -f1", cluster.host(1).data().display()));

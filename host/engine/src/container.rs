@@ -9,6 +9,7 @@ pub(crate) mod cgroup;
 pub(crate) mod config;
 pub(crate) mod devices;
 pub(crate) mod egress;
+mod exec_process;
 pub(crate) mod freezing;
 pub(crate) mod health;
 pub(crate) mod id_map;

@@ -33,20 +33,41 @@ pub(crate) fn create_files_as(uid: u32, gid: u32) -> io::Result<()> {
 
 /// Closes all file descriptors except the standard streams and `keep`. Afterwards, the process must
 /// execute a program or exit, without using or dropping the owners of these descriptors.
-pub(crate) fn close_other_fds(keep: &OwnedFd) {
+pub(crate) fn close_other_fds<'a>(keep: impl Iterator<Item = &'a OwnedFd>) {
+    let mut kept: Vec<u32> = keep.map(|fd| fd.as_raw_fd().cast_unsigned()).collect();
+    kept.sort_unstable();
+    let mut first = 3;
+    for fd in kept {
+        close_range(first, fd.saturating_sub(1));
+        first = fd + 1;
+    }
+    close_range(first, u32::MAX);
+}
+
+fn close_range(first: u32, last: u32) {
     /// The highest descriptor that is closed one by one if `close_range` is not available (before
     /// Linux 5.9).
     const FALLBACK_FD_MAX: u32 = 1023;
-    let keep = keep.as_raw_fd().cast_unsigned();
-    for (first, last) in [(3, keep.saturating_sub(1)), (keep + 1, u32::MAX)] {
-        // SAFETY: the call has no pointer arguments, and the closed descriptors are not used again.
-        if unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) } < 0 {
-            for fd in first..=last.min(FALLBACK_FD_MAX) {
-                // SAFETY: the descriptor is not used again.
-                unsafe { libc::close(fd.cast_signed()) };
-            }
+    // SAFETY: the call has no pointer arguments, and the closed descriptors are not used again.
+    if unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) } < 0 {
+        for fd in first..=last.min(FALLBACK_FD_MAX) {
+            // SAFETY: the descriptor is not used again.
+            unsafe { libc::close(fd.cast_signed()) };
         }
     }
+}
+
+/// Forks this process, which must have only one thread.
+pub(crate) fn fork() -> nix::Result<nix::unistd::ForkResult> {
+    // SAFETY: without other threads, no lock can be held in the child.
+    unsafe { nix::unistd::fork() }
+}
+
+/// Makes a terminal the controlling terminal of this process, which must lead a session.
+pub(crate) fn set_controlling_terminal(terminal: &impl AsFd) -> io::Result<()> {
+    // SAFETY: the argument is an integer, not a pointer.
+    let result = unsafe { libc::ioctl(terminal.as_fd().as_raw_fd(), libc::TIOCSCTTY, 0) };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 /// Version 3 of the kernel's capability interface, with two words per set.

@@ -16,7 +16,7 @@ const ATTEMPTS_MAX: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// A download is interrupted and resumed if the registry sends nothing for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Each write to the file is a handover to another thread, so it should be large.
+/// The size of the write buffer. It is large, because tokio passes each write to another thread.
 const BUFFER_LEN: usize = 1 << 20;
 /// The download of a layer whose size is not in the manifest fails after this many bytes.
 pub(super) const UNKNOWN_LEN_MAX: u64 = 10 << 30;

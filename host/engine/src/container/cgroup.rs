@@ -181,6 +181,23 @@ impl Cgroup {
         }
     }
 
+    /// Moves this process into the cgroup of a running container, whose first process is `pid`.
+    pub(crate) fn join(&self, pid: i32) -> io::Result<()> {
+        let enter = |dir: PathBuf| std::fs::write(dir.join("cgroup.procs"), std::process::id().to_string());
+        if has_cgroups_v2() {
+            // A container may create cgroups below its own, which then accepts no processes. So follow the first process.
+            return enter(process_cgroup_dir(pid)?);
+        }
+        // With version 1, the container has a cgroup in each hierarchy that libcontainer knows.
+        for hierarchy in std::fs::read_dir(ROOT)? {
+            let dir = self.dir(&hierarchy?.path());
+            if dir.exists() {
+                enter(dir)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Sends SIGKILL to all processes in the cgroup of the container `id`.
     pub(crate) fn kill_all(&self, id: &str) -> io::Result<()> {
         for pid in self.reader(id)?.get_all_pids().map_err(io::Error::other)? {

@@ -31,9 +31,10 @@ use skep_log_drivers::forward::ContainerMetadata;
 use skep_model::with_causes;
 
 use crate::container::cgroup::Cgroup;
+use crate::container::exec_process::ExecProcess;
 use crate::container::oom::{OomKillDetector, with_own_oom_score};
 use crate::container::program::{CODE_NOT_EXECUTABLE, ProgramError};
-use crate::container::runtime::{self, ExternalRuntime, RuntimeCli};
+use crate::container::runtime::{self, ExternalRuntime, RuntimeCli, RuntimeStdio};
 use crate::container::runtime_errors::RuntimeErrorLog;
 use crate::container::small_namespace::SmallNamespace;
 use crate::container::spec::MOUNT_ERRORS;
@@ -44,6 +45,8 @@ use crate::container::{devices, lease};
 use crate::sys;
 
 pub(crate) const EXIT: &str = "exit.json";
+/// The number of bytes that are read of a process's error report. A tracer in the container could write without an end.
+const REPORT_LEN_MAX: u64 = 1 << 20;
 
 /// The configuration of a shim, written by the daemon.
 #[derive(Debug, Serialize, Deserialize)]
@@ -248,16 +251,16 @@ impl ContainerStdio {
     }
 
     /// Runs an external runtime with the container's side of the standard streams.
-    fn run_external<T>(&self, run: impl FnOnce(&runtime::RuntimeStdio<'_>) -> Result<T, String>) -> Result<T, String> {
+    fn run_external<T>(&self, run: impl FnOnce(&RuntimeStdio<'_>) -> Result<T, String>) -> Result<T, String> {
         match self {
-            Self::Pipes { stdin, stdout, stderr, .. } => run(&runtime::RuntimeStdio::Pipes([stdin, stdout, stderr])),
+            Self::Pipes { stdin, stdout, stderr, .. } => run(&RuntimeStdio::Pipes([stdin, stdout, stderr])),
             // Socket paths are limited to 107 bytes, so refer to the console socket's directory by its short `/proc/PID/fd`
             // path. Only open it here: libcontainer's children would inherit it, and with it a way to the host's files.
             Self::Terminal { path, .. } => {
                 let dir = fs::File::open(path.parent().unwrap_or(path))
                     .map_err(|error| format!("cannot open the terminal's directory: {error}"))?;
                 let here = format!("/proc/{}/fd/{}", std::process::id(), dir.as_raw_fd());
-                run(&runtime::RuntimeStdio::Terminal(Path::new(&here).join(path.file_name().unwrap_or_default())))
+                run(&RuntimeStdio::Terminal(Path::new(&here).join(path.file_name().unwrap_or_default())))
             }
         }
     }
@@ -313,7 +316,7 @@ fn await_program(errors: OwnedFd) -> Result<(), StartFailure> {
     let mut text = Vec::new();
     // Reading blocks until the container's process calls `exec` or exits: both close the pipe's
     // write end, which has `O_CLOEXEC`.
-    fs::File::from(errors).read_to_end(&mut text).map_err(|error| error.to_string())?;
+    fs::File::from(errors).take(REPORT_LEN_MAX).read_to_end(&mut text).map_err(|error| error.to_string())?;
     match serde_json::from_slice::<ProgramError>(&text) {
         Ok(error) => Err(error.into()),
         Err(_) => Ok(()),
@@ -466,6 +469,9 @@ fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Result<T, String> {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ExecConfig {
     pub(crate) id: String,
+    /// The process id of the container's first process.
+    pub(crate) container_pid: i32,
+    pub(crate) cgroup: Cgroup,
     pub(crate) root: PathBuf,
     pub(crate) runtime: Option<ExternalRuntime>,
     /// The file with the `process` part of an OCI runtime spec.
@@ -508,53 +514,38 @@ fn exec(dir: &Path) -> Result<(Pid, StdioFds, Option<Duration>), StartFailure> {
     let config: ExecConfig = read_json(&dir.join("exec.json"))?;
     let stdio = ContainerStdio::new(config.stdio, dir, config.owner)?;
     sys::reset_ignored_signals();
+    become_subreaper()?;
     let result = match &config.runtime {
-        None => without_leftovers(&config.root.join(&config.id), || create_exec_process(&config, &stdio)),
+        None => create_exec_process(&config, &stdio),
         Some(runtime) => {
             let runner = RuntimeCli { runtime, root: &config.root };
-            become_subreaper()
-                .and_then(|()| {
-                    stdio.run_external(|streams| runner.exec(&config.id, &config.process_path, dir, streams))
-                })
+            stdio
+                .run_external(|streams| runner.exec(&config.id, &config.process_path, dir, streams))
+                .map(Pid::from_raw)
                 .map_err(|message| StartFailure::from_external_runtime(message, &config.process_path))
         }
     };
     sys::ignore_sigpipe();
-    Ok((Pid::from_raw(result?), stdio.finish()?, config.limit))
+    Ok((result?, stdio.finish()?, config.limit))
 }
 
-/// Calls `create`, and removes the socket and the link that libcontainer leaves in a container's state directory for each exec.
-///
-/// Their names are random. So each exec shares a lock while it starts, and whichever is the last one removes them all.
-fn without_leftovers<T>(state_dir: &Path, create: impl FnOnce() -> T) -> T {
-    let lock = fs::File::create(state_dir.join("execs.lock")).ok().filter(|file| file.lock_shared().is_ok());
-    let created = create();
-    if let Some(lock) = lock {
-        if lock.try_lock().is_ok() {
-            let files = fs::read_dir(state_dir).into_iter().flatten().flatten();
-            files
-                .filter(|file| file.file_name().as_encoded_bytes().starts_with(b"tenant-"))
-                .for_each(|file| disk::remove_any(&file.path()));
-        }
-        // A process that has failed to start may still have a copy of the descriptor.
-        let _ = lock.unlock();
-    }
-    created
-}
-
-fn create_exec_process(config: &ExecConfig, stdio: &ContainerStdio) -> Result<i32, StartFailure> {
+fn create_exec_process(config: &ExecConfig, stdio: &ContainerStdio) -> Result<Pid, StartFailure> {
     let (errors, report) = pipe2(OFlag::O_CLOEXEC).map_err(|error| error.to_string())?;
-    let builder = ContainerBuilder::new(config.id.clone(), SyscallType::default())
-        .with_root_path(&config.root)
-        .map_err(|error| with_causes(&error))?
-        .with_executor(ProgramExecutor::new(config.filter.as_deref(), config.privileges.clone(), report)?);
-    let process = Some(config.process_path.clone());
-    let builder = stdio.connect(builder)?.as_tenant().with_detach(true).with_process(process);
-    let pid = with_own_oom_score(|| builder.build())
-        .map_err(|error| StartFailure::from_libcontainer(with_causes(&error), &errors))?
-        .as_raw();
+    let process = ExecProcess {
+        container_id: &config.id,
+        container_pid: config.container_pid,
+        cgroup: &config.cgroup,
+        process: &read_json(&config.process_path)?,
+        stdio: match stdio {
+            ContainerStdio::Pipes { stdin, stdout, stderr, .. } => RuntimeStdio::Pipes([stdin, stdout, stderr]),
+            ContainerStdio::Terminal { path, .. } => RuntimeStdio::Terminal(path.clone()),
+        },
+        executor: ProgramExecutor::new(config.filter.as_deref(), config.privileges.clone(), report)?,
+    };
+    let pid = process.spawn();
+    // The pipe has the more exact reason for a failure.
     await_program(errors)?;
-    Ok(pid)
+    Ok(pid.map_err(|error| error.to_string())?)
 }
 
 fn watch_exec(pid: Pid, fds: StdioFds, limit: Option<Duration>) -> io::Result<i32> {

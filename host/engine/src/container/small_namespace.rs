@@ -1,4 +1,4 @@
-//! A mount namespace that only has what one container needs, in which the shim calls libcontainer.
+//! A mount namespace with only the mounts of one container. The shim calls libcontainer in it.
 //!
 //! libcontainer copies the namespace of its caller, parses its mount table, and unmounts the copy. The host's namespace has
 //! two mounts for each container, so every start would get slower as the node fills up.
@@ -27,9 +27,9 @@ use crate::container::config::{ContainerConfig, MountSource};
 use crate::container::oci;
 use crate::sys;
 
-/// The paths that libcontainer itself uses, if the host has them. The last three lead to systemd.
+/// The paths that libcontainer itself uses. Those below `/run` and `/var/run` contain the sockets of systemd.
 const RUNTIME_PATHS: [&str; 6] = ["/dev", "/proc", "/sys", "/run/systemd", "/run/dbus", "/var/run/dbus"];
-/// The directory at which a new root is mounted before the switch. Any directory would do, and every host has this one.
+/// The mount point of a new root directory, before `pivot_root`. It can be any directory that exists on every host.
 const NEW_ROOT: &str = "/proc";
 
 /// The daemon's empty namespace. `None` if the host does not allow one.

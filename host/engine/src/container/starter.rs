@@ -55,9 +55,9 @@ impl ProgramExecutor {
 
     /// Restricts this process before it executes the container's program: enters the user
     /// namespace, closes inherited file descriptors, installs the seccomp filter and switches user.
-    fn confine(&self, spec: &Spec) -> Result<(), String> {
-        let size = spec.process().as_ref().and_then(|process| process.console_size());
-        if let Some(size) = size {
+    /// `keep` stays open until the program is executed.
+    pub(super) fn confine(&self, process: &Process, keep: Option<&OwnedFd>) -> Result<(), String> {
+        if let Some(size) = process.console_size() {
             let side = |number: u64| u16::try_from(number).unwrap_or(u16::MAX);
             // Ignore errors: the program can run with a wrong terminal size.
             drop(sys::set_terminal_size(&io::stdin(), side(size.height()), side(size.width())));
@@ -68,17 +68,22 @@ impl ProgramExecutor {
         // Close the descriptors now instead of relying on `O_CLOEXEC`. The kernel resolves the
         // program's path before closing them, so a path such as `/proc/self/fd/7/../..` would lead
         // to the host's files (CVE-2024-21626).
-        sys::close_other_fds(self.report.as_ref());
+        sys::close_other_fds(keep.into_iter().chain([self.report.as_ref()]));
         if let Some(filter) = &self.filter {
             filter.install().map_err(|error| format!("cannot install the seccomp filter: {error}"))?;
         }
         if let Some(privileges) = &self.privileges {
-            let no_new_privileges = spec.process().as_ref().and_then(|process| process.no_new_privileges());
             privileges
-                .switch_user(no_new_privileges == Some(true))
+                .switch_user(process.no_new_privileges() == Some(true))
                 .map_err(|error| format!("cannot switch to the container's user: {error}"))?;
         }
         Ok(())
+    }
+
+    /// Reports an error and exits. The callers cannot return, because `confine` has closed their file descriptors.
+    pub(super) fn exit_with(&self, error: &ProgramError) -> ! {
+        self.report_error(error);
+        std::process::exit(error.code)
     }
 
     fn report_error(&self, error: &ProgramError) {
@@ -89,15 +94,12 @@ impl ProgramExecutor {
 
 impl Executor for ProgramExecutor {
     fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
-        let args = spec.process().as_ref().and_then(|process| process.args().clone()).unwrap_or_default();
-        let error = match self.confine(spec) {
-            Ok(()) => program::execute(&args),
+        let process = spec.process().as_ref().ok_or(ExecutorError::InvalidArg)?;
+        let error = match self.confine(process, None) {
+            Ok(()) => program::execute(process.args().as_deref().unwrap_or_default()),
             Err(reason) => ProgramError { reason, code: program::CODE_NOT_EXECUTABLE },
         };
-        self.report_error(&error);
-        // Exit instead of returning: `confine` has closed file descriptors that libcontainer would
-        // still use.
-        std::process::exit(error.code)
+        self.exit_with(&error)
     }
 
     fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
@@ -116,10 +118,8 @@ impl Executor for ProgramExecutor {
 /// The user, capabilities and seccomp filter that a process switches to just before it executes its
 /// program. Until then, the process runs as root of its user namespace with all capabilities.
 ///
-/// libcontainer could make the switch itself, but with three limitations: it cannot add processes
-/// to the user namespace of a running container, it does not install seccomp filters for additional
-/// processes, and it compiles the filter for each container, which takes longer than the rest of
-/// the start.
+/// libcontainer could make the switch for a container's first process. But it compiles the seccomp filter for each
+/// container, which takes longer than the rest of the start.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ProcessPrivileges {
     /// The values of `process.user`, `process.capabilities` and `linux.seccomp` in the OCI runtime

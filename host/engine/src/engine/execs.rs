@@ -311,6 +311,9 @@ impl Execs {
         limit: Option<Duration>,
     ) -> io::Result<(AttachedStreams, i32, Child)> {
         let dir = socket.parent().ok_or_else(|| io::Error::other("the path of an exec's socket has no directory"))?;
+        let ContainerState::Running(running) = container.state() else {
+            return Err(io::Error::other("the container is not running"));
+        };
         fs::create_dir_all(dir)?;
         let process_path = dir.join("process.json");
         let (process, privileges) = process(container, spec)?;
@@ -319,6 +322,8 @@ impl Execs {
         disk::write_unsynced(&process_path, &serde_json::to_vec(&process)?)?;
         let config = ExecConfig {
             id: container.id.clone(),
+            container_pid: running.pid,
+            cgroup: running.cgroup,
             root: self.runtimes.state_dir(container.config().runtime.as_ref()),
             runtime: container.config().runtime.clone(),
             process_path,

@@ -212,7 +212,35 @@ impl Launcher {
             };
             peers.insert(id.clone(), running.pid);
         }
+        if let NamespaceMode::Container(id) = &config.pid_mode {
+            self.refuse_tracers(peers[id])?;
+        }
         Ok(peers)
+    }
+
+    /// Fails if a container in the PID namespace of the process `pid` could trace a new container during its start.
+    ///
+    /// The new container's first process is visible there while it still has the host's files and all capabilities
+    /// (CVE-2016-9962). It cannot join later, as an exec does, because it has to mount its `/proc` from inside.
+    fn refuse_tracers(&self, pid: i32) -> io::Result<()> {
+        let namespace_of = |pid: i32| fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
+        let namespace = namespace_of(pid);
+        let containers: Vec<_> = self.table.lock().values().cloned().collect();
+        for other in containers {
+            let ContainerState::Running(running) = other.state() else { continue };
+            let config = other.config();
+            // These containers control the host anyway.
+            if config.privileged || config.pid_mode == NamespaceMode::Host {
+                continue;
+            }
+            if spec::capabilities(&config).contains("CAP_SYS_PTRACE") && namespace_of(running.pid) == namespace {
+                let name = &config.name;
+                return Err(io::Error::other(format!(
+                    "cannot join the PID namespace: container {name} has the capability SYS_PTRACE there, and could take over the host while another container starts. Start {name} last, or without this capability, or with --privileged if you trust it"
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the directory to mount at `/dev/shm` if containers share it: this container's own
@@ -317,8 +345,7 @@ fn has_runtime_state(dir: &Path) -> bool {
 
 /// Removes a state directory unless it contains `state.json`. Returns whether the directory is gone.
 ///
-/// An exec can create a socket there while the runtime deletes the directory. The deletion then fails, and
-/// the runtime refuses to start the container as long as the directory exists.
+/// A crash during a start can leave such a directory. The runtime refuses to start the container as long as it exists.
 fn remove_leftover_state(dir: &Path) -> bool {
     if !has_runtime_state(dir) {
         disk::remove_any(dir);

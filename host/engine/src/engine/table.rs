@@ -18,6 +18,8 @@ pub(super) struct ContainerTable {
     containers: Mutex<BTreeMap<String, Arc<Container>>>,
     /// Notified when a container with a budget is added.
     pub(super) new_budget: tokio::sync::Notify,
+    /// Held during the start of a container that joins a PID namespace, so that the next one sees it as running.
+    pub(super) pid_namespace_join: tokio::sync::Mutex<()>,
 }
 
 impl ContainerTable {

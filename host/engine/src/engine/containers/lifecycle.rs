@@ -9,6 +9,7 @@ use skep_images::signal::parse_signal;
 use skep_model::{Timestamp, with_causes};
 
 use super::Containers;
+use crate::container::config::NamespaceMode;
 use crate::container::config::{ContainerConfig, InMemoryFile};
 use crate::container::health::with_own_exit_code;
 use crate::container::health::{HealthMonitor, HealthStatus};
@@ -105,6 +106,10 @@ impl Containers {
         if matches!(container.state(), ContainerState::Running(_)) || !container.should_run() {
             return Ok(());
         }
+        let _joining = match container.config().pid_mode {
+            NamespaceMode::Container(_) => Some(self.table.pid_namespace_join.lock().await),
+            NamespaceMode::Private | NamespaceMode::Host => None,
+        };
         match self.launcher.launch(container).await {
             Ok(running) => {
                 container.handle(LifecycleEvent::Started(running));
