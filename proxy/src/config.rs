@@ -16,13 +16,10 @@ pub struct ProxyConfig {
     /// The targets in which tasks of an earlier version differ from their routes, by the tasks' addresses.
     pub own_targets: BTreeMap<Ipv4Addr, Targets>,
     /// The tasks that are not ready. They finish their requests, but lose their WebSockets and event streams.
-    #[added]
     pub cut_off: BTreeSet<Ipv4Addr>,
     /// The withdrawn tasks whose nodes do not answer. No request waits for their response.
-    #[added]
     pub lost: BTreeSet<Ipv4Addr>,
     /// Whether load balancers should send visitors to other nodes. The proxy still serves those that come.
-    #[added]
     pub is_withdrawn: bool,
 }
 

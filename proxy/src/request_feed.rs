@@ -39,22 +39,16 @@ pub struct RequestRecord {
     /// Empty if no route matched.
     pub service: String,
     /// Whether the request says something about the service's release. A maintenance page does not, for example.
-    #[added]
     pub counts_for_release: bool,
     /// Whether the response came from a task, and not from the proxy itself.
-    #[added]
     pub is_from_task: bool,
     /// Whether the request is for the address of its route, without a further path.
-    #[added]
     pub is_start_page: bool,
-    #[added]
     pub has_query: bool,
     /// The `HOST[/PATH]` of the route. Empty if none matched, or if the client got the maintenance page.
-    #[added]
     pub route: String,
     /// The time for which the request had been waiting for a task when it ended, or got the headers of its response.
     /// `None` if the proxy was waiting for the client's upload.
-    #[added]
     pub task_wait: Option<Duration>,
 }
 

@@ -162,7 +162,6 @@ pub enum Command {
         requested_on: NodeId,
         /// Whether to move the node's volumes first.
         move_volumes: bool,
-        #[added]
         protects_data: bool,
     },
     /// Promotes or demotes nodes, so that the cluster has one, three or five managers.

@@ -34,14 +34,10 @@ pub struct ClusterSettings {
     pub data_path_port: u16,
     pub default_addr_pool: Vec<String>,
     pub subnet_size: u8,
-    #[added]
     pub sealing_key: skep_model::SecretBytes,
-    #[added]
     pub previous_sealing_key: Option<skep_model::SecretBytes>,
-    #[added]
     pub registry_logins: Vec<skep_model::registry_login::RegistryLogin>,
     /// Without the nodes that build, because the new cluster has other nodes.
-    #[added]
     pub builds: BuildSettings,
 }
 

@@ -46,7 +46,6 @@ pub struct Adoption {
     /// The time from `stopped_at` until they did.
     pub downtime: Nanos,
     /// Whether a user has asked to go back after the adoption had succeeded.
-    #[added]
     pub is_undoing: bool,
 }
 
@@ -126,7 +125,6 @@ pub struct DockerParts {
     /// The nodes that have a part of the application, or could get one from Docker's swarm.
     pub hosts: BTreeMap<NodeId, DockerHost>,
     pub services: Vec<DockerService>,
-    #[added]
     pub replicas: Vec<DockerReplica>,
 }
 

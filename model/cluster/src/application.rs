@@ -56,41 +56,28 @@ pub struct Application {
     /// deleted then.
     pub removal: Option<Removal>,
     /// The [`Project::id`](crate::project::Project::id) of an admin's last deployment that had one.
-    #[added]
     pub project_id: String,
     /// The original, if this is a temporary copy of another application. Such a copy has no backups and no
     /// problems, and its data is deleted with it.
-    #[added]
     pub copy_of: Option<ApplicationId>,
     /// The test for which this copy exists, or the preparation of a preview's data.
-    #[added]
     pub test_run: Option<TestRun>,
-    #[added]
     pub backup_tests: BackupTests,
     /// Present if this copy is a preview.
-    #[added]
     pub preview: Option<Preview>,
     /// Present if an admin has allowed previews of this application.
-    #[added]
     pub preview_settings: Option<PreviewSettings>,
-    #[added]
     pub host_names: HostNames,
     /// The images that its deployers have got, oldest first. They may also use those of its services and releases.
-    #[added]
     pub images: Vec<OwnedImage>,
-    #[added]
     pub registry_logins: Vec<RegistryLogin>,
     /// The jobs whose work a restore or a promotion may have undone. The next deployment runs them again.
-    #[added]
     pub undone_jobs: BTreeSet<crate::id::ServiceId>,
     /// All that has identified the Git repositories of its deployments. See [`crate::project::Project::repository`].
-    #[added]
     pub repositories: BTreeSet<String>,
     /// The digests of the directories that are volumes, by their paths, as the last pushes had them.
-    #[added]
     pub directory_digests: BTreeMap<String, String>,
     /// The routes and ports as admins have last set them. A deployer cannot weaken their protection.
-    #[added]
     pub admin_protection: EntryPoints,
 }
 
@@ -160,7 +147,6 @@ pub struct Probation {
     /// The state to return to if the release fails. `None` keeps the failed state.
     pub fallback: Option<Fallback>,
     /// Present while more requests fail than before the release.
-    #[added]
     pub failing_requests: Option<FailingRequests>,
 }
 
@@ -187,10 +173,8 @@ pub struct Rollout {
     /// The number of the failed release, if this rollout is the return from it.
     pub undoes: Option<u64>,
     /// Whether `timeout` counts from the start of the release, whatever the tasks do.
-    #[added]
     pub has_deadline: bool,
     /// The changes that wait until the other ones work.
-    #[added]
     pub deferred: Option<DeferredChanges>,
 }
 
@@ -212,16 +196,12 @@ pub struct Fallback {
     /// The spec of that release, with later changes such as `service scale`.
     pub spec: Arc<ApplicationSpec>,
     /// The names of the services that had stopped working. If one of them fails again, the return would not help.
-    #[added]
     pub failing: BTreeSet<String>,
     /// The names of the services that were stopped before the deployment. If the rollout fails, they are stopped again.
-    #[added]
     pub stopped: BTreeSet<String>,
     /// The names of the jobs that have completed since. Their work, such as a migration, may not suit the earlier code.
-    #[added]
     pub jobs: BTreeSet<String>,
     /// The value of [`Application::admin_protection`] at that time.
-    #[added]
     pub admin_protection: EntryPoints,
 }
 
@@ -238,13 +218,10 @@ pub struct Release {
     pub reason: ReleaseReason,
     pub state: ReleaseState,
     /// The metadata from before `skep recover`, which creates all objects anew.
-    #[added]
     pub original_meta: Option<Meta>,
     /// The risks that its author has accepted, or was told about.
-    #[added]
     pub risks: Vec<Risk>,
     /// The warnings that its deployment has caused. The next deployment does not repeat them.
-    #[added]
     pub warnings: BTreeSet<String>,
 }
 
@@ -281,13 +258,10 @@ pub struct ApplicationSpec {
     /// The cluster volumes to create if they do not exist.
     pub volumes: Vec<CsiVolumeSpec>,
     /// `None` if the client has not reported them.
-    #[added]
     pub values: Option<UsedValues>,
     /// Whether it comes from `skep up`, and not from `stack deploy`.
-    #[added]
     pub follows_compose: bool,
     /// The volumes for which the Compose file says whether replicas share them.
-    #[added]
     pub decided_volumes: BTreeSet<String>,
 }
 
@@ -301,7 +275,6 @@ pub struct ApplicationService {
     /// image was not built.
     pub build_digest: Option<String>,
     /// The deployer who has sent `build_digest`, which the cluster cannot verify. `None` for an admin.
-    #[added]
     pub built_by: Option<crate::UserId>,
 }
 
@@ -315,10 +288,8 @@ pub struct Origin {
     /// The Git commit, with the suffix `-dirty` if files differ from it. Empty outside of a repository.
     pub commit: String,
     /// The first line of the commit's message.
-    #[added]
     pub subject: String,
     /// The options of `skep up` that have selected the files and the application, such as `--env=staging`.
-    #[added]
     pub selection: Vec<String>,
 }
 
@@ -391,12 +362,9 @@ pub struct ReleaseFailure {
     /// The number of the release that ran before, unless there was none, or the user has turned rollbacks off.
     pub fallback: Option<u64>,
     /// Sentences about the jobs that have run, and about the changes to access and values that were undone.
-    #[added]
     pub notes: Vec<String>,
     /// Whether the release had succeeded before it failed.
-    #[added]
     pub is_late: bool,
-    #[added]
     pub rollback: AutomaticRollback,
 }
 

@@ -43,13 +43,10 @@ pub struct BackupTarget {
     pub prune_attempt: Attempt,
     pub verify_attempt: Attempt,
     /// See [`History::ancestors`].
-    #[added]
     pub ancestors: BTreeMap<ClusterId, Timestamp>,
     /// The clusters whose backups are in the target, but not in this cluster's history. Each has the time of its
     /// latest backup.
-    #[added]
     pub other_clusters: BTreeMap<ClusterId, Timestamp>,
-    #[added]
     pub checks: Checks,
 }
 
@@ -189,20 +186,15 @@ pub struct Backup {
     pub is_manual: bool,
     /// The operation that has made the backup. The backups of one operation show the same instant, and are restored
     /// and deleted together.
-    #[added]
     pub set: Option<OperationId>,
     /// Whether the backup was only made because another volume of its set was due. It does not count towards the
     /// [`Retention`] of its own volume.
-    #[added]
     pub is_companion: bool,
     /// The cluster that has made the backup. `None` in a backup from before backups named their cluster.
-    #[added]
     pub cluster: Option<ClusterId>,
     /// Whether the last check has found that the target lacks data of the backup.
-    #[added]
     pub is_damaged: bool,
     /// The ID of the pause in which other sets of the same application were captured, too.
-    #[added]
     pub joint_pause: Option<OperationId>,
 }
 

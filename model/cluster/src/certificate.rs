@@ -62,7 +62,6 @@ pub struct Order {
     /// The last time at which the CA was still working on the order.
     pub polled_at: Timestamp,
     /// The text of the TXT record, if the CA validates the name by DNS-01 (RFC 8555, section 8.4).
-    #[added]
     pub dns_value: Option<String>,
 }
 
@@ -127,9 +126,7 @@ pub struct RouteSettings {
     pub ticket_keys: Vec<TicketKey>,
     pub dashboard: Option<DashboardRoute>,
     /// The API never returns its credential.
-    #[added]
     pub dns: Option<DnsConnection>,
-    #[added]
     pub floating_ip_holder: Option<FloatingIpHolder>,
 }
 
@@ -221,17 +218,13 @@ pub struct RouteSettingsSpec {
     pub trusted_proxies: Vec<AddressRange>,
     pub acme: AcmeSettings,
     /// An address that one of the nodes with a working proxy holds.
-    #[added]
     pub floating_ip: Option<Ipv4Addr>,
     /// A script that the leader runs when `floating_ip` has a new holder. May be empty. The API never returns it.
-    #[added]
     pub floating_ip_hook: SecretBytes,
     /// The HTML of the proxy's own error pages, in which `{{status}}`, `{{title}}` and `{{message}}` are replaced. Empty
     /// for the default.
-    #[added]
     pub error_page: String,
     /// Whether the log of requests has their query strings.
-    #[added]
     pub logs_queries: bool,
 }
 

@@ -49,15 +49,12 @@ pub struct OrchestrationConfig {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub manager_down_delay: Option<Nanos>,
     /// Time for which the nodes keep the logs of services and routes. Not part of Docker's API.
-    #[added]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log_retention: Option<Nanos>,
     /// The share of a node's disk, in percent, that these logs may use. Not part of Docker's API.
-    #[added]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log_disk_share: Option<u8>,
     /// Time between two checks for newer images in the registries. Zero turns them off. Not part of Docker's API.
-    #[added]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_check_interval: Option<Nanos>,
 }
@@ -289,25 +286,17 @@ pub struct Cluster {
     /// The join tokens that expire, in addition to `join_tokens`.
     pub temporary_tokens: Vec<TemporaryToken>,
     /// The most recent nodes that were removed without handing their logs over: their names, and the times.
-    #[added]
     pub lost_logs: Vec<(String, Timestamp)>,
-    #[added]
     pub builds: crate::build_settings::BuildSettings,
     /// The random bytes from which the keys for sealed values are derived. A restored cluster has the same ones.
-    #[added]
     pub sealing_key: SecretBytes,
     /// The `sealing_key` from before a rotation, until that is finished. It only opens values.
-    #[added]
     pub previous_sealing_key: Option<SecretBytes>,
-    #[added]
     pub registry_logins: Vec<crate::registry_login::RegistryLogin>,
     /// The loops of the leader that keep failing or hang, each with the reason.
-    #[added]
     pub failing_loops: BTreeMap<String, String>,
     /// The managers whose state is in doubt, by their Raft IDs. May still contain former managers.
-    #[added]
     pub state_differences: BTreeMap<u64, crate::agreement::StateDifference>,
-    #[added]
     pub image_check: crate::image_check::ImageCheck,
 }
 

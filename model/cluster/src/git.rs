@@ -52,7 +52,6 @@ pub struct GitSpec {
     pub files: Vec<String>,
     pub environment: String,
     /// Whether `compose.override.yaml` only applies if it is among `files`. Not set in the sources of earlier versions.
-    #[added]
     pub skips_override: bool,
 }
 
@@ -94,13 +93,10 @@ pub struct GitBranch {
     pub deployed: String,
     pub run: Option<GitRun>,
     /// The hash of the commit whose risks a user has accepted.
-    #[added]
     pub confirmed: Option<String>,
     /// The risks that the user has accepted for that commit.
-    #[added]
     pub accepted_risks: std::collections::BTreeSet<crate::risk::RiskId>,
     /// The hash of the commit that a user wants to deploy with the latest images.
-    #[added]
     pub refreshed: Option<String>,
 }
 
@@ -119,10 +115,8 @@ pub struct GitRun {
     pub state: GitRunState,
     pub facts: CommitFacts,
     /// The time of the next attempt, if the run has failed through no fault of the commit.
-    #[added]
     pub retry_at: Option<Timestamp>,
     /// Whether the branch had a preview when the run ended. A run can fail before it creates the preview.
-    #[added]
     pub had_preview: bool,
 }
 

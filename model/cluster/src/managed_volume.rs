@@ -60,26 +60,18 @@ pub struct ManagedVolume {
     pub backup_attempt: Attempt,
     pub standby_attempt: Attempt,
     /// The times of backups, and the ones to keep. `None` until a service uses the volume.
-    #[added]
     pub backup_plan: Option<BackupPlan>,
     /// The path in the Compose project for which the volume stands, such as `data`. All replicas share one copy of
     /// such a volume.
-    #[added]
     pub project_path: Option<String>,
-    #[added]
     pub adopted: Option<AdoptedDirectory>,
     /// The image with whose files a new current copy starts. Only present while a node may still need it.
-    #[added]
     pub seed: Option<String>,
     /// The path at which each service has last mounted the volume. It helps to find the volume after a rename.
-    #[added]
     pub targets: BTreeMap<String, String>,
     /// The earlier names, each with the time of its end. The snapshots in the backup target keep these names.
-    #[added]
     pub former_names: Vec<(String, Timestamp)>,
-    #[added]
     pub findings: Findings,
-    #[added]
     pub sharing: VolumeSharing,
 }
 
@@ -123,17 +115,13 @@ pub struct VolumeCopy {
     /// For a standby or outdated copy, the time up to which it has all writes.
     pub data_time: Timestamp,
     /// The highest generation that the node has reported.
-    #[added]
     pub generation: Generation,
     /// Present in the state [`CopyState::Trashed`].
-    #[added]
     pub trash: Option<Trash>,
     /// Replaces the usual result of [`Self::replica`], if another current copy has that result, too.
-    #[added]
     pub backup_label: Option<String>,
     /// The standby or outdated copies that must be used together have the same value: the ID of one of them. `None`
     /// if an older leader has made the copy.
-    #[added]
     pub set: Option<CopyId>,
 }
 
@@ -163,7 +151,6 @@ pub struct Trash {
     /// The users that it had.
     pub users: BTreeSet<VolumeUser>,
     /// The time at which the leader has found the copy long expired, perhaps because its clock had jumped.
-    #[added]
     pub overdue_since: Option<Timestamp>,
 }
 
@@ -274,13 +261,10 @@ pub struct CopyReport {
     pub size: Option<ByteSize>,
     /// Whether the copy was deleted on purpose: by order of the leader, or by a user of the node.
     pub is_deleted: bool,
-    #[added]
     pub generation: Generation,
     /// Whether a user of the node has removed the volume. The files still exist, for the trash.
-    #[added]
     pub is_removed: bool,
     /// For a copy that is a user's directory, the directory that is at its path now.
-    #[added]
     pub inode: Option<InodeId>,
 }
 

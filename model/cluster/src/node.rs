@@ -166,45 +166,34 @@ pub struct NodeDescription {
     pub exited_tasks: BTreeSet<TaskId>,
     /// Whether the host had data of a Docker Engine when the daemon started.
     #[serde(skip)]
-    #[added]
     pub has_docker: bool,
     #[serde(skip)]
-    #[added]
     pub boot: Option<BootId>,
     /// Whether the host has installed updates that only a reboot applies.
     #[serde(skip)]
-    #[added]
     pub needs_reboot: bool,
     /// The reason why the node has recently failed to hold the floating address.
     #[serde(skip)]
-    #[added]
     pub floating_ip_problem: Option<String>,
     /// The background loops of the daemon that keep failing or hang, each with the reason.
     #[serde(skip)]
-    #[added]
     pub failing_loops: BTreeMap<String, String>,
     #[serde(skip)]
-    #[added]
     pub conditions: Conditions,
     /// The time on the node's clock when it sent this description. The leader does not store it.
     #[serde(skip)]
-    #[added]
     pub sent_at: Option<Timestamp>,
     /// The nodes that count as down, but still answer through their tunnels. Only their daemons may be away.
     #[serde(skip)]
-    #[added]
     pub answering_down_nodes: BTreeSet<NodeId>,
     /// The tasks whose containers are paused, by a user or because they fill the disk.
     #[serde(skip)]
-    #[added]
     pub paused_tasks: BTreeSet<TaskId>,
     /// The CDI names of the node's devices, such as `nvidia.com/gpu=0`.
     #[serde(skip)]
-    #[added]
     pub devices: Vec<String>,
     /// The command that opens the ports 80 and 443, if a firewall of the host blocks them for all clients.
     #[serde(skip)]
-    #[added]
     pub closed_web_ports: Option<String>,
 }
 
@@ -245,7 +234,6 @@ pub struct NodeVolume {
     /// The ID that the volume has as a copy, or `None` if no cluster has recorded it.
     pub copy: Option<CopyId>,
     /// The name of a running container that uses the volume, and is not a task. The leader cannot stop it.
-    #[added]
     pub standalone_user: Option<String>,
 }
 
@@ -300,11 +288,9 @@ pub struct TlsInfo {
     pub cert_issuer_public_key: String,
     /// The end of the validity of the node's certificate.
     #[serde(skip)]
-    #[added]
     pub expires: Option<Timestamp>,
     /// The key that the node has saved on its disk.
     #[serde(skip)]
-    #[added]
     pub key: Option<NodeKey>,
 }
 
@@ -380,10 +366,8 @@ pub struct RemovalRequest {
     pub timeout: Nanos,
     /// The manager that the user works on. The removal does not demote it.
     pub requested_on: NodeId,
-    #[added]
     pub log_handover: LogHandover,
     /// Whether the data on the node prevents the removal, even with `force`.
-    #[added]
     pub protects_data: bool,
 }
 
@@ -487,20 +471,15 @@ pub struct Node {
     pub evacuation: Option<Evacuation>,
     /// Whether an admin has chosen the node for standby copies. Managers get them anyway.
     #[serde(skip)]
-    #[added]
     pub takes_standby_copies: bool,
     /// The addresses at which visitors reach the node, if an admin has set them.
     #[serde(skip)]
-    #[added]
     pub public_addresses: BTreeSet<IpAddr>,
     #[serde(skip)]
-    #[added]
     pub reboot: Option<Box<NodeReboot>>,
     #[serde(skip)]
-    #[added]
     pub restrictions: Restrictions,
     #[serde(skip)]
-    #[added]
     pub trust: NodeTrust,
 }
 

@@ -175,10 +175,8 @@ pub struct Peer {
     /// The protocol that older nodes use for this peer. This version ignores the field.
     pub encryption: crate::cluster::OverlayEncryption,
     /// The current key of the node's certificate. Workers need it to refuse replaced keys.
-    #[added]
     pub node_key: Option<NodeKey>,
     /// Whether the leader has marked the node as down.
-    #[added]
     pub is_down: bool,
 }
 
@@ -244,13 +242,10 @@ pub struct OverlayTask {
     /// The targets in which the task differs from the current spec of its service. Usually empty.
     pub own_targets: Targets,
     /// `None` if the task has no readiness check.
-    #[added]
     pub readiness: Option<TaskReadiness>,
     /// Whether the task's node is down, and the cluster has given the task up. See [`OverlayTask::is_lost`].
-    #[added]
     pub is_replaced: bool,
     /// Present if the task is not `serving`, but is better than no task.
-    #[added]
     pub last_resort: Option<LastResort>,
 }
 

@@ -67,7 +67,6 @@ pub struct Grants {
     /// `docker.io/library/shop-web`. Other applications do not see a host's tags in them. The values are not used.
     pub images: BTreeMap<String, Author>,
     /// Whether its tasks reach a cloud's metadata service. An admin must ask for that, and it needs trust.
-    #[added]
     pub metadata: bool,
 }
 

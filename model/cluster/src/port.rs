@@ -28,7 +28,6 @@ pub struct PortConfig {
     pub host_ip: Option<std::net::Ipv4Addr>,
     /// The only clients that may connect, apart from the node itself. Empty: all. Not part of Docker's API.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[added]
     pub allow: Vec<AddressRange>,
 }
 

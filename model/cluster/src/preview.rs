@@ -30,7 +30,6 @@ pub struct PreviewSettings {
     /// The password of the previews that have none of their own. May be empty.
     pub password: SecretBytes,
     pub data: Option<DataGrant>,
-    #[added]
     pub limits: PreviewLimits,
 }
 
@@ -92,10 +91,8 @@ pub struct Preview {
     pub seed: SecretBytes,
     pub data: PreviewData,
     /// The reason why the cluster has removed its services. The next deployment clears it.
-    #[added]
     pub stop_reason: Option<String>,
     /// The deployment that follows the preparation of its data.
-    #[added]
     pub pending: Option<PendingDeployment>,
 }
 

@@ -28,7 +28,6 @@ pub struct Problem {
     /// The last lines of that log. Only present on request.
     pub log: Vec<String>,
     /// A few words, such as "node n2 is down".
-    #[added]
     pub title: String,
 }
 

@@ -37,7 +37,6 @@ pub struct Project {
     /// The directories that are volumes. The cluster replaces all bind mounts of them, and of the paths in them.
     pub directories: Vec<ProjectDirectory>,
     /// What identifies the Git repository: its first commits, and its remotes as `HOST/PATH`. Empty if there is none.
-    #[added]
     pub repository: BTreeSet<String>,
 }
 
@@ -57,10 +56,8 @@ pub struct ProjectDirectory {
     pub on_node: Option<NodePath>,
     /// Whether the volume's own directory was on that node, and has been deleted, moved or replaced.
     #[serde(skip)]
-    #[added]
     pub has_lost_place: bool,
     /// The digest of the content, if the directory is part of a commit that the cluster has checked out.
-    #[added]
     pub digest: Option<String>,
 }
 
@@ -139,7 +136,6 @@ pub struct UsedValues {
     /// The optional env files that do not exist.
     pub missing_files: BTreeSet<String>,
     /// The name of the environment, or `default`. An earlier client has not reported it.
-    #[added]
     pub environment: Option<String>,
 }
 

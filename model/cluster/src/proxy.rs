@@ -25,16 +25,12 @@ pub struct ProxySettings {
     pub ticket_keys: Vec<SecretBytes>,
     pub dashboard: Option<Box<ServedDashboard>>,
     /// See [`RouteSettingsSpec::error_page`](crate::certificate::RouteSettingsSpec::error_page).
-    #[added]
     pub error_page: String,
     /// The floating address, and the node that should hold it.
-    #[added]
     pub floating_ip: Option<(Ipv4Addr, NodeId)>,
     /// Whether the log of requests has their query strings.
-    #[added]
     pub logs_queries: bool,
     /// The nodes whose proxies tell load balancers to send visitors elsewhere.
-    #[added]
     pub withdrawn_nodes: Vec<NodeId>,
 }
 
@@ -62,10 +58,8 @@ pub struct ServedRoute {
     pub users: SecretBytes,
     /// The content of [`Route::certificate`].
     pub certificate_pem: SecretBytes,
-    #[added]
     pub pause: Option<RoutePause>,
     /// The main host of the preview that the route belongs to, if any.
-    #[added]
     pub preview_host: Option<String>,
 }
 

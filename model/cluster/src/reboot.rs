@@ -63,13 +63,10 @@ pub struct NodeReboot {
     /// The boot that the order to reboot is meant for.
     pub boot: Option<BootId>,
     /// The operation that holds a claim for which the reboot waits.
-    #[added]
     pub blocker: Option<OperationId>,
     /// For an upgrade, the SHA-256 of the binary to install, in hexadecimal. Only the daemon restarts then.
-    #[added]
     pub binary: Option<String>,
     /// Whether the node's proxy did not run before the series began. Nothing waits for it then.
-    #[added]
     pub had_proxy_problem: bool,
 }
 

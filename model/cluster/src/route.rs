@@ -114,11 +114,9 @@ pub struct Route {
     pub drain_timeout: Option<Nanos>,
     /// Whether `path` also matches longer names, as in Traefik and nginx: `/admin` then matches `/admin.php`.
     #[serde(skip_serializing_if = "is_default")]
-    #[added]
     pub plain_prefix: bool,
     /// Whether a release stays even if more requests to this route fail since it.
     #[serde(skip_serializing_if = "is_default")]
-    #[added]
     pub no_rollback: bool,
 }
 

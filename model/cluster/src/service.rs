@@ -78,7 +78,6 @@ pub struct ServiceSpec {
     pub prefer: Option<Locality>,
     /// The users who have chosen the code, without the clients of the daemon's socket. Set by the leader.
     #[serde(skip)]
-    #[added]
     pub chosen_by: BTreeSet<crate::UserId>,
 }
 
@@ -94,7 +93,6 @@ pub struct Dependency {
     pub optional: bool,
     /// Whether this service gets new tasks whenever an update or a restart gives the other service new tasks.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    #[added]
     pub restart: bool,
 }
 
@@ -210,7 +208,6 @@ pub struct UpdateStatus {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub obstacle: Option<UpdateObstacle>,
     /// Whether `failure_action: rollback` started this rollback. If so, `previous_spec` holds the failed spec.
-    #[added]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_automatic_rollback: bool,
 }
@@ -307,29 +304,23 @@ pub struct Service {
     #[serde(skip)]
     pub scaling: crate::scaling::ScalingStatus,
     /// Present from the start of an update until one completes, if the service has a readiness check.
-    #[added]
     #[serde(skip)]
     pub ready_before: Option<ReadyTasks>,
     /// The routes that show a maintenance page, by `HOST/PATH`, or by `HOST` for all its routes. They are not part of the spec, so that a deployment
     /// does not resume them.
-    #[added]
     #[serde(skip)]
     pub paused_routes: BTreeMap<String, RoutePause>,
     /// Whether all tasks have passed the current readiness check together, so that none of them is a standby.
-    #[added]
     #[serde(skip)]
     pub has_no_standbys: bool,
     /// The routes on which the share of failed requests has risen, by `HOST[/PATH]`.
-    #[added]
     #[serde(skip)]
     pub failing_routes: BTreeMap<String, crate::route::RouteErrors>,
     /// The TCP ports of the service that this one is a copy of, or of the container of Docker that it replaces.
-    #[added]
     #[serde(skip)]
     pub original_ports: Option<Vec<u16>>,
     /// The routes and ports in the spec that get no traffic, because a release has yet to move them here, or has moved
     /// them away (ADR 99).
-    #[added]
     #[serde(skip)]
     pub closed_frontends: BTreeSet<Frontend>,
 }

@@ -112,24 +112,19 @@ pub struct TaskStatus {
     pub interruption: Option<Interruption>,
     /// The result of [`TaskSpec::ready`], once it has run. If the task is not ready, `message` has the reason. Not part
     /// of Docker's API.
-    #[added]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ready: Option<bool>,
     /// Present if the node reports the ports of the running task.
-    #[added]
     #[serde(skip)]
     pub start_sign: Option<StartSign>,
     /// Present if the task was killed because the whole host lacked memory: the largest user of that memory.
     #[serde(skip)]
-    #[added]
     pub host_shortage: Option<String>,
     /// Present if the node has ended the task to protect itself.
     #[serde(skip)]
-    #[added]
     pub eviction: Option<Eviction>,
     /// Whether the program of the starting task's health check is missing or not executable. `message` has the details.
     #[serde(skip)]
-    #[added]
     pub has_unusable_check: bool,
 }
 
@@ -246,11 +241,9 @@ pub struct TaskSpec {
     pub exclusive: bool,
     /// The node that has the sources of the bind mounts, because `skep up` has found them there. Tasks only run on
     /// this node while it is in the cluster. Not part of Docker's API.
-    #[added]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub files_node: Option<NodeId>,
     /// The check that decides whether a running task gets connections. Not part of Docker's API.
-    #[added]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ready: Option<Box<ReadinessCheck>>,
 }
@@ -418,7 +411,6 @@ pub struct Placement {
     pub platforms: Vec<Platform>,
     /// The platforms of the image, if the client has listed none. Clients do not see them, because they compare specs.
     #[serde(skip)]
-    #[added]
     pub image_platforms: Vec<Platform>,
 }
 
@@ -511,43 +503,33 @@ pub struct Task {
     #[serde(skip)]
     pub drain_timeout: Option<Nanos>,
     /// The name of the owner, under which the task's log is kept. Empty if that is no application.
-    #[added]
     #[serde(skip)]
     pub application_name: String,
     /// Whether the task is a [one-off container](crate::one_off).
-    #[added]
     #[serde(skip)]
     pub is_one_off: bool,
     /// The host name that all tasks of this replica have, unless the spec sets one. `None`: the container's short ID.
-    #[added]
     #[serde(skip)]
     pub host_name: Option<String>,
     /// The TCP ports on which the service has listened before this task. `None` if they are unknown.
-    #[added]
     #[serde(skip)]
     pub usual_ports: Option<Vec<u16>>,
     /// Present if the task belongs to a preview.
-    #[added]
     #[serde(skip)]
     pub budget: Option<Box<crate::budget::Budget>>,
     /// The cluster's logins for its images. Only the copy that the leader sends to its node has them.
-    #[added]
     #[serde(skip)]
     pub registry_logins: Vec<crate::registry_login::RegistryLogin>,
     /// Whether the task comes from `skep up`. It then behaves like a container of Compose, where that differs from Swarm.
-    #[added]
     #[serde(skip)]
     pub follows_compose: bool,
     /// Whether the task goes on starting while its health check fails. A database may be recovering or importing its data.
-    #[added]
     #[serde(skip)]
     pub keeps_starting: bool,
     /// The CDI devices that the task has got on its node. See [`crate::device::choose`].
-    #[added]
     #[serde(skip)]
     pub devices: Vec<String>,
     /// Whether overlay networks keep the task away from metadata services, even if it is not confined.
-    #[added]
     #[serde(skip)]
     pub blocks_metadata: bool,
 }

@@ -52,7 +52,6 @@ pub struct UserSpec {
     /// The time from which the token is refused.
     pub expires: Option<Timestamp>,
     /// Whether a deployer may only change the previews of these applications.
-    #[added]
     pub previews_only: bool,
 }
 

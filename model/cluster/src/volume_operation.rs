@@ -46,13 +46,10 @@ pub struct VolumeOperation {
     /// The time for which services were frozen or stopped.
     pub pause: Nanos,
     /// The manager that passes the requests of `node` on to S3, because only managers have the credentials.
-    #[added]
     pub relay: Option<NodeId>,
     /// The operation that holds a claim for which this one waits.
-    #[added]
     pub blocker: Option<OperationId>,
     /// Present if a backup freezes its writers together with other backups of the same application.
-    #[added]
     pub joint_pause: Option<JointPause>,
 }
 
@@ -100,7 +97,6 @@ pub enum Request {
         volumes: Vec<String>,
         replica: String,
         /// Those of `volumes` that are only included because a task writes to them and to another one.
-        #[added]
         companions: BTreeSet<String>,
     },
     /// Fills new copies from backups, and makes them the current ones on one node.
@@ -114,7 +110,6 @@ pub enum Request {
         location: Location,
         key: SecretBytes,
         /// Whether an empty location is an error, because the cluster has used it before.
-        #[added]
         must_exist: bool,
     },
     /// Backs up the cluster's state and images.

@@ -56,7 +56,6 @@ pub struct BackupPolicy {
     pub after: Vec<String>,
     /// Whether the volume is only backed up if `skep backup now` names it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    #[added]
     pub disabled: bool,
 }
 

@@ -99,7 +99,6 @@ pub enum Action {
         consistency: Consistency,
         before: Vec<Hook>,
         after: Vec<Hook>,
-        #[added]
         pause: PauseOrder,
     },
     /// Fills each copy with the files of a snapshot, and writes them to disk.
@@ -112,7 +111,6 @@ pub enum Action {
         place: Place,
         key: SecretBytes,
         /// Whether an empty place is an error instead.
-        #[added]
         must_exist: bool,
     },
     /// Backs up the store, encrypted with `key`, and the images that no registry has.
@@ -188,10 +186,8 @@ pub struct Peer {
 pub struct NeededImage {
     pub image: String,
     pub registry_auth: SecretBytes,
-    #[added]
     pub login: Option<crate::registry_login::RegistryLogin>,
     /// Present if the image is for a preview.
-    #[added]
     pub budget: Option<crate::budget::Budget>,
 }
 
@@ -245,18 +241,13 @@ pub struct WorkOutput {
     pub backups: Vec<Backup>,
     pub master_key: SecretBytes,
     /// For a backup of the cluster, the latest backups in the repository. They show who else writes to it.
-    #[added]
     pub recent: Vec<Backup>,
-    #[added]
     pub damage: Damage,
     /// Whether the file system of the copies that were read clones files.
-    #[added]
     pub can_clone: bool,
     /// For each copy that was read, the first file that a full comparison has found to differ.
-    #[added]
     pub differences: Vec<Option<String>>,
     /// If present, the backup has not ended, and the other fields are empty.
-    #[added]
     pub pause_report: Option<PauseReport>,
 }
 

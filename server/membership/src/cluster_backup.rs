@@ -39,10 +39,8 @@ pub(super) struct Summary {
     pub(super) images: Vec<BackedUpImage>,
     /// The images that neither a node nor a public registry had.
     pub(super) missing_images: Vec<String>,
-    #[added]
     pub(super) history: History,
     /// The control addresses of the managers, at which a restore looks for the cluster.
-    #[added]
     pub(super) managers: Vec<String>,
 }
 

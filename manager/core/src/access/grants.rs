@@ -20,7 +20,6 @@ pub struct AccessChange {
     pub add_ports: BTreeSet<PortGrant>,
     pub remove_ports: BTreeSet<PortGrant>,
     /// The new value of [`Grants::metadata`].
-    #[added]
     pub metadata: Option<bool>,
 }
 

@@ -65,7 +65,6 @@ pub struct SettingsChange {
     /// The name of the application whose backups previews may get, and the command that cleans them. An empty name
     /// takes the permission back.
     pub data: Option<(String, TestSpec)>,
-    #[added]
     pub limits: Option<PreviewLimits>,
 }
 

@@ -58,24 +58,17 @@ pub struct Deployment {
     pub trust: bool,
     pub options: RolloutOptions,
     /// Whether the client has read the files for a preview. Only then can it deploy to one.
-    #[added]
     pub is_preview: bool,
     /// The names of the `secrets` of a preview whose values the leader generates.
-    #[added]
     pub generated_secrets: BTreeSet<String>,
     /// Whether the files mean what they mean to Compose: replicas share their volumes, and keep their host names.
-    #[added]
     pub follows_compose: bool,
     /// The value of `x-per-replica`, by the name of each volume that has this key.
-    #[added]
     pub per_replica: BTreeMap<String, bool>,
     /// The names of the services that get new tasks even if nothing has changed.
-    #[added]
     pub force_recreate: BTreeSet<String>,
-    #[added]
     pub values: Option<UsedValues>,
     /// The images that the manager has just got for a deployer or a preview.
-    #[added]
     pub images: Vec<skep_model::owned_image::OwnedImage>,
 }
 
@@ -95,7 +88,6 @@ pub struct ServiceRequest {
     /// Whether the service needs files of the host in [`Deployment::host_node`].
     pub needs_host_files: bool,
     /// The node that has these files instead, because Docker has run the service there.
-    #[added]
     pub files_node: Option<NodeId>,
 }
 
@@ -115,13 +107,10 @@ pub struct RolloutOptions {
     /// Whether the services stay as they are if the release fails.
     pub no_rollback: bool,
     /// The risks that the user accepts.
-    #[added]
     pub accepted: BTreeSet<RiskId>,
     /// Whether a rollback only returns the code of the services.
-    #[added]
     pub code_only: bool,
     /// See [`skep_model::Release::warnings`].
-    #[added]
     pub warnings: BTreeSet<String>,
 }
 

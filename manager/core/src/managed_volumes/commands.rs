@@ -75,7 +75,6 @@ pub enum VolumeCommand {
         volumes: Vec<String>,
         id: String,
         /// Whether a standby or outdated copy may replace a volume that works.
-        #[added]
         force: bool,
     },
     /// Continues with the copies of these volumes whose disks have returned to an earlier state.
