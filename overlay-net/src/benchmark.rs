@@ -61,7 +61,6 @@ impl BenchmarkCluster {
                 endpoint: "192.0.2.1:4789".into(),
                 addresses: Vec::new(),
                 control_port: None,
-                encryption: skep_model::cluster::OverlayEncryption::WireGuard,
                 node_key: None,
                 is_down: false,
             }));

@@ -120,7 +120,6 @@ mod tests {
             endpoint,
             addresses: Vec::new(),
             control_port: None,
-            encryption: skep_model::cluster::OverlayEncryption::WireGuard,
             node_key: None,
             is_down: false,
         };

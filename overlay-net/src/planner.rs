@@ -478,7 +478,6 @@ mod tests {
             endpoint: format!("192.0.2.{number}:4789"),
             addresses: Vec::new(),
             control_port: None,
-            encryption: skep_model::cluster::OverlayEncryption::WireGuard,
             node_key: None,
             is_down: false,
         })

@@ -91,8 +91,8 @@ fn restore_next_to_a_living_cluster_is_a_drill_and_two_histories_need_a_choice()
     fs::write(&key, first.ok(&["backup", "key"])).unwrap();
     write(first, "old");
     let project = |host| Terminal::new(host, first.dir().to_owned());
-    // Earlier builds sealed values with age.
-    project(first).ok("echo 'SEALED[YWdlLWVuY3J5cHRpb24ub3JnL3Yx]' >word");
+    // A sealed value of an unknown kind is never taken for the secret itself.
+    project(first).ok("echo 'SEALED[box9.0ajmLzGz.c2VjcmV0]' >word");
     project(first).fails("skep up", "Seal the original value again with 'skep secret seal -p shop'");
     project(first).fails("skep secret seal word", "Seal the original value");
     project(first).ok("rm word; echo clover | skep secret seal -o word");

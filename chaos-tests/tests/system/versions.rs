@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until};
+use skep_chaos_tests::{Host, LIMIT, Terminal, TestCluster, require_root, wait_until};
 use skep_model::ClusterVersion;
 
 /// Maximum size of a stored cluster in bytes. It stays in the repository forever.
@@ -82,9 +82,15 @@ fn store_cluster(archive: &Path) {
 
     host.stop_daemon();
     let (data, path) = (host.data().display().to_string(), archive.display().to_string());
-    assert!(host.exec("tar", &["-C", &data, "-czSf", &path, "swarm", "volumes"]).success);
+    assert!(host.exec("tar", &["-C", &data, "-czSf", &path, "format", "swarm", "volumes"]).success);
     let len = archive.metadata().unwrap().len();
     assert!(len <= ARCHIVE_LEN_MAX, "{path} has {len} bytes: delete it, and store less");
+}
+
+fn unpack(archive: &Path, host: &Host) {
+    fs::create_dir_all(host.data()).unwrap();
+    let unpacked = host.exec("tar", &["-xf", archive.to_str().unwrap(), "-C", host.data().to_str().unwrap()]);
+    assert!(unpacked.success, "{unpacked:?}");
 }
 
 fn await_route(host: &Host) {
@@ -106,10 +112,7 @@ fn cluster_of_the_first_release_starts_with_all_its_objects() {
     }
     let cluster = TestCluster::new(1);
     let host = cluster.host(1);
-    fs::create_dir_all(host.data()).unwrap();
-    let archive = archive(ClusterVersion(1));
-    let unpacked = host.exec("tar", &["-xf", archive.to_str().unwrap(), "-C", host.data().to_str().unwrap()]);
-    assert!(unpacked.success, "{unpacked:?}");
+    unpack(&archive(ClusterVersion::FIRST), host);
     host.start_daemon();
     host.import_busybox();
 
@@ -145,6 +148,48 @@ fn cluster_of_the_first_release_starts_with_all_its_objects() {
     assert_eq!([&settings["AutoRebalance"], &settings["ManagerDownDelay"]], [600_000_000_000_u64, 3_600_000_000_000]);
     assert_eq!(host.ok(&["user", "ls", "--format", "{{.Name}} {{.Role}} {{.Applications}}"]), "ci deployer shop\n");
     assert_eq!(host.ok(&["alert", "ls", "--format", "{{.Name}} {{.Target}}"]), "hook 127.0.0.1\n");
+}
+
+#[test]
+fn data_of_a_development_build_is_refused_and_left_untouched() {
+    require_root!();
+    let cluster = TestCluster::new(1);
+    let host = cluster.host(1);
+    unpack(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/system/stored/development-build.tar.gz"), host);
+    let shell = Terminal::new(host, host.data());
+    let files = || shell.ok("find . -printf '%p %m %T@ %C@\\n' | sort; find . -type f -exec sha256sum {} + | sort");
+    let assert_refused = || {
+        let before = files();
+        host.spawn_daemon();
+        host.wait_daemon_failed();
+        assert_eq!(files(), before);
+    };
+    let refusals = || host.log().matches("is from a development build before Skep 0.1").count();
+
+    // The directory of a manager, restored into an empty data root.
+    assert!(files().contains("swarm/raft/store/db/db"));
+    assert_refused();
+    assert_eq!(refusals(), 1, "{}", host.log());
+
+    // The data root of a host that has never been in a cluster.
+    shell.ok("rm -r swarm; echo 1 >daemon-id");
+    assert_refused();
+    assert_eq!(refusals(), 2, "{}", host.log());
+}
+
+#[test]
+fn node_of_a_development_build_cannot_join() {
+    require_root!();
+    let cluster = TestCluster::new(2);
+    let (manager, old) = (cluster.host(1), cluster.host(2));
+    manager.start_daemon();
+    manager.ok(&["swarm", "init", "--advertise-addr", manager.addr()]);
+    old.set_daemon_env("SKEP_CLUSTER_VERSION", "2");
+    old.start_daemon();
+
+    let token = manager.ok(&["swarm", "join-token", "-q", "worker"]);
+    assert!(old.fails(&["join", token.trim(), manager.addr()]).contains("too old for the cluster"));
+    assert_eq!(manager.ok(&["node", "ls", "-q"]).lines().count(), 1);
 }
 
 #[test]

@@ -207,7 +207,6 @@ async fn add(client: &Client, args: AddArgs) -> anyhow::Result<()> {
         previews_get_data: args.preview_data,
         directory: args.directory.unwrap_or_default(),
         files: args.file,
-        skips_override: true,
         environment: args.application.env.clone().unwrap_or_default(),
     };
     spec.validate().map_err(anyhow::Error::msg)?;
@@ -279,10 +278,6 @@ fn confirm_change(name: &str, before: &GitSpec, after: &GitSpec, is_confirmed: b
     }
     if files(before) != files(after) {
         changes.push(format!("Application {name} would be deployed from other Compose files at once."));
-    }
-    if !before.skips_override && after.files.is_empty() {
-        changes
-            .push("If the repository has a compose.override.yaml, it would no longer apply without --file.".to_owned());
     }
     for pattern in before.previews.iter().filter(|pattern| !after.previews.contains(pattern)) {
         changes.push(format!("Without --previews '{pattern}', the previews of those branches end, with their data."));

@@ -74,8 +74,6 @@ pub(crate) struct ProjectSelectionArgs {
     pub(super) git_commit: Option<String>,
     #[arg(long, hide = true, default_value = "")]
     git_subject: String,
-    #[arg(long, hide = true)]
-    git_skips_override: bool,
 }
 
 impl ProjectSelectionArgs {
@@ -90,7 +88,7 @@ impl ProjectSelectionArgs {
         }
 
         let mut sources = ComposeSources::open(host, &self.file, env_files)?;
-        if self.git_skips_override
+        if self.git_commit.is_some()
             && let Some(skipped) = sources.skip_override_file()
         {
             print_warning(format!(

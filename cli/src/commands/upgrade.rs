@@ -1,6 +1,5 @@
 //! `skep upgrade`: copies a binary to all nodes, and asks the leader to install it on one at a time (ADR 89).
 
-mod from_client;
 mod history;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,12 +51,11 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs) -> anyhow::Result<()
         down.join(", ")
     );
     let Swarm { cluster_version, .. } = client.get("/swarm").await?;
-    let needs_client = cluster_version < ClusterVersion::OPERATIONS;
-    ensure!(!(needs_client && args.wait.detach), "the cluster is too old to upgrade itself: leave out --detach");
     ensure!(
-        !(is_busy && (needs_client || args.rollback)),
-        "a reboot or an upgrade is running: see 'skep operation ls'"
+        cluster_version >= ClusterVersion::FIRST,
+        "cannot upgrade a cluster of a development build before Skep 0.1: create a new cluster. No node was changed"
     );
+    ensure!(!(is_busy && args.rollback), "a reboot or an upgrade is running: see 'skep operation ls'");
     if is_busy {
         // The nodes may still need the files that they have. The leader refuses anything but the same upgrade.
         return start(client, digests(&args.binary, &nodes)?, args.wait).await;
@@ -91,10 +89,6 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs) -> anyhow::Result<()
     }
 
     staged.into_iter().for_each(StagedBinary::keep);
-    if needs_client {
-        return from_client::run(client, &targets, &binaries).await;
-    }
-
     drop(targets);
     start(client, binaries, args.wait).await
 }
@@ -192,7 +186,11 @@ mod tests {
 
     #[test]
     fn binary_must_support_the_version_of_the_cluster() {
-        let accepted = ["", "1\n", "2\n", "3\n"].map(|answer| check_version("it", answer, ClusterVersion(2)).is_ok());
-        assert_eq!(accepted, [false, false, true, true]);
+        // Development builds print nothing, or a number from 1 to 7.
+        for (answer, is_accepted) in
+            [("", false), ("1\n", false), ("2\n", false), ("7\n", false), ("10\n", true), ("11\n", true)]
+        {
+            assert_eq!(check_version("the binary", answer, ClusterVersion::FIRST).is_ok(), is_accepted, "{answer}");
+        }
     }
 }

@@ -76,6 +76,8 @@ pub(crate) fn run(args: &SetupArgs, command: clap::Command) -> anyhow::Result<()
         return InstallLayout::package(root).write(command, None).map(drop);
     }
     require_root("installing Skep")?;
+    // Even with --force: the installed binary may be the only one that can read the data.
+    skep_daemon::check_data_format(&Roots::find(None, None, None)?.data)?;
     let layout = InstallLayout::host();
     let errors: Vec<Finding> =
         run_host_checks()?.into_iter().filter(|finding| finding.severity == Severity::Error).collect();

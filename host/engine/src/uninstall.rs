@@ -171,7 +171,6 @@ fn stop_settings(container: &Path) -> (i32, Duration) {
     #[derive(Deserialize)]
     struct Config {
         stop_signal: String,
-        #[serde(default)]
         stop_timeout: Option<Duration>,
     }
     let record = fs::read(container.join("container.json")).ok();

@@ -64,7 +64,6 @@ pub struct Image {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub attestations: Vec<Attestation>,
     /// The time at which the image last got a tag on this host, by a pull, a build or `tag`.
-    #[serde(default)]
     pub tagged_at: Timestamp,
     /// The digest that each tag stands for. Other names in `digests` do not change that.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

@@ -38,7 +38,6 @@ pub struct ClusterPorts {
     /// The addresses and TCP ports of the managers.
     pub managers: BTreeSet<(IpAddr, u16)>,
     /// The ports of the routing mesh whose IPv6 clients the proxy process passes on over IPv4. Containers may reach these.
-    #[serde(default)]
     pub relayed: Vec<PublishedPort>,
 }
 

@@ -44,7 +44,6 @@ pub(super) struct Forward {
     pub(super) at: SocketAddr,
     pub(super) to: SocketAddr,
     /// See [`PublishedPort::allowed_clients`]. The proxy checks them itself, because it outlasts a flush of the firewall.
-    #[serde(default)]
     pub(super) allowed_clients: Vec<(IpAddr, u8)>,
 }
 

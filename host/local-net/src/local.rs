@@ -110,7 +110,6 @@ pub struct LocalNetwork {
     #[serde(flatten)]
     pub v4: Option<Ipv4Subnet>,
     /// Whether Skep has chosen the IPv4 subnet, and may therefore replace it.
-    #[serde(default)]
     pub has_automatic_subnet: bool,
     /// Whether the network is isolated from other networks.
     pub internal: bool,

@@ -28,7 +28,7 @@ pub mod codec {
 
 /// The format version that this build reads and writes. Lower ones were only used before the
 /// first release.
-pub const FORMAT_VERSION: u8 = 4;
+pub const FORMAT_VERSION: u8 = 10;
 
 /// Maximum size of a decoded value in bytes. Limits the memory that a length in invalid data can
 /// allocate.
@@ -44,10 +44,7 @@ pub enum DecodeError {
     Empty,
     #[error("the data has format {found}, this version of skep reads {FORMAT_VERSION}: upgrade skep on this node")]
     Newer { found: u8 },
-    #[error(
-        "the data has format {found} of a build before the first release, this version of skep reads {FORMAT_VERSION}: \
-         start with an empty data root"
-    )]
+    #[error("the data has format {found}, which only development builds before Skep 0.1 can read")]
     Older { found: u8 },
     #[error("the data is damaged")]
     Damaged(#[source] bincode::error::DecodeError),
@@ -135,6 +132,13 @@ mod tests {
     fn newer_format_asks_for_an_upgrade() {
         let error = decode::<u64>(&[FORMAT_VERSION + 1, 0]).unwrap_err();
         assert!(error.to_string().contains("upgrade skep"), "{error}");
+    }
+
+    #[test]
+    fn formats_of_development_builds_are_refused() {
+        for format in 1..FORMAT_VERSION {
+            assert!(matches!(decode::<u64>(&[format, 0]), Err(DecodeError::Older { found }) if found == format));
+        }
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Encrypts values with libsodium's [sealed box], so that they can be kept in a repository.
 //!
-//! A sealed value is `SEALED[<marker>.box1.<key ID>.<sealed box in Base64>]`. It may be part of a longer text.
+//! A sealed value is `SEALED[box1.<key ID>.<sealed box in Base64>]`. It may be part of a longer text.
 //!
 //! [sealed box]: https://doc.libsodium.org/public-key_cryptography/sealed_boxes
 
@@ -8,13 +8,10 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use crypto_box::aead::OsRng;
 use ring::hmac;
+use skep_secret_bytes::sealed_values;
 
-const BRACKET: &str = "SEALED[";
-/// The marker is the text by which builds that used age recognize a sealed value. With it, such a build refuses a newer
-/// value as damaged. Without it, a manager that is not upgraded yet would deploy the encrypted text as the password.
-const START: &str = "SEALED[YWdlLWVuY3J5cHRpb24ub3Jn.box1.";
-/// With this many characters of Base64 after [`BRACKET`], a text counts as a sealed value. `SEALED[fate]` does not.
-const ENCODED_LEN_MIN: usize = 24;
+/// The start of the only kind of sealed value that this version knows.
+const START: &str = "SEALED[box1.";
 /// The number of characters of the public key that form the key ID.
 const KEY_ID_LEN: usize = 8;
 
@@ -25,8 +22,8 @@ pub enum OpenError {
     OtherKey,
     #[error("it is incomplete or damaged")]
     Damaged,
-    #[error("it was sealed by an earlier build of Skep or with age, and that format is no longer supported")]
-    OldFormat,
+    #[error("it has a format that this version of Skep does not know")]
+    UnknownKind,
 }
 
 /// An X25519 private key.
@@ -78,8 +75,9 @@ impl SealingKey {
         text: &[u8],
         quote: fn(Vec<u8>) -> Vec<u8>,
     ) -> Result<Vec<u8>, OpenError> {
-        if has_old_format(text) {
-            return Err(OpenError::OldFormat);
+        // Without this check, the encrypted text would be deployed as the password.
+        if sealed_values(text).any(|value| !value.starts_with(START.as_bytes())) {
+            return Err(OpenError::UnknownKind);
         }
 
         let mut opened = Vec::new();
@@ -114,28 +112,10 @@ impl SealingKey {
     }
 }
 
-/// Returns whether a text contains a sealed value, in the current or the old format.
+/// Returns whether a text contains a sealed value of any kind.
 #[must_use]
 pub fn is_in(text: &[u8]) -> bool {
-    find(text, START).is_some() || has_old_format(text)
-}
-
-/// Returns whether a text contains a value from age, or from a script that was written for age. No key can open it.
-#[must_use]
-pub fn has_old_format(text: &[u8]) -> bool {
-    let is_encoded = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/.".contains(byte);
-    let mut rest = text;
-    while let Some(start) = find(rest, BRACKET) {
-        let is_current = rest[start..].starts_with(START.as_bytes());
-        rest = &rest[start + BRACKET.len()..];
-        // The script prints `SEALED[]` when age rejects a new public key.
-        let is_empty = rest.starts_with(b"]");
-        let looks_sealed = rest.get(..ENCODED_LEN_MIN).is_some_and(|first| first.iter().all(is_encoded));
-        if !is_current && (is_empty || looks_sealed) {
-            return true;
-        }
-    }
-    false
+    sealed_values(text).next().is_some()
 }
 
 fn find(text: &[u8], marker: &str) -> Option<usize> {
@@ -147,13 +127,8 @@ mod tests {
     use super::*;
 
     /// "hunter2" for the key of "root" and "shop", from libsodium's `crypto_box_seal` through PyNaCl.
-    const FROM_LIBSODIUM: &str = "SEALED[YWdlLWVuY3J5cHRpb24ub3Jn.box1.0ajmLzGz.\
+    const FROM_LIBSODIUM: &str = "SEALED[box1.0ajmLzGz.\
         +H49lSs3lnDWgwNFDg+v0oDNrdX76r2yfBz8jO79P3+vzPmRvMmzwoePZ6Sq2suJX+m8iAsHoQ==]";
-    /// The same value for the same key, from age.
-    const FROM_AGE: &str = "SEALED[YWdlLWVuY3J5cHRpb24ub3JnL3YxCi0+IFgyNTUxOSBZdndYTGtRR1pRTS84Ym0yUnlpajNweHlqS2E2OUw\
-        4a1ZBUDNHNmpUd0hjCjhlVnR5Y2tJRHBHczV1a25yUk9CY05scjhXYUFSUjYyWER0U3oyU25yRk0KLT4gJT0pOyY5P\
-        C1ncmVhc2UKcW5KVzBUNzlMMVIrCi0tLSBkWnR3WDJJcUZza1gySVNZQjdyMFNWNmplck13Sko0K1VJL3p0eUdSMkF\
-        3CkvyM50GEhMBLUrtqV+CLchptsMZ6UZ8U1VWBNMkpov/0HpJOMYqnw==]";
 
     #[test]
     fn values_are_opened_wherever_they_are_and_only_with_their_key() {
@@ -206,24 +181,15 @@ mod tests {
     }
 
     #[test]
-    fn old_values_are_refused_instead_of_used_as_text() {
+    fn values_of_an_unknown_kind_are_refused_instead_of_used_as_text() {
         let key = SealingKey::derive(b"root", "shop");
-        for text in [FROM_AGE, "SEALED[]", &format!("db://{FROM_LIBSODIUM}:{FROM_AGE}@db")] {
-            assert!(is_in(text.as_bytes()));
-            assert_eq!(key.open_all(text.as_bytes()), Err(OpenError::OldFormat));
+        for start in ["SEALED[box2.", "SEALED[other.box1.", "SEALED["] {
+            let unknown = FROM_LIBSODIUM.replace(START, start);
+            for text in [format!("db://{FROM_LIBSODIUM}:{unknown}@db"), unknown] {
+                assert!(is_in(text.as_bytes()), "{text}");
+                assert_eq!(key.open_all(text.as_bytes()), Err(OpenError::UnknownKind), "{text}");
+            }
         }
-    }
-
-    #[test]
-    fn box_without_its_marker_is_refused_instead_of_used_as_text() {
-        let text = FROM_LIBSODIUM.replace(START, "SEALED[");
-        assert!(is_in(text.as_bytes()));
-        assert_eq!(SealingKey::derive(b"root", "shop").open_all(text.as_bytes()), Err(OpenError::OldFormat));
-    }
-
-    #[test]
-    fn earlier_builds_recognize_new_values() {
-        assert!(SealingKey::derive(b"root", "shop").seal(b"hunter2").starts_with("SEALED[YWdlLWVuY3J5cHRpb24ub3Jn"));
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Secret bytes, which are erased from memory on drop and omitted from debug output.
 
+mod sealed;
+
 use std::fmt;
 
 use base64::prelude::BASE64_STANDARD;
@@ -7,6 +9,8 @@ use base64::{DecodeError, Engine as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use skep_encoding::{Decode, Encode, codec};
 use zeroize::Zeroizing;
+
+pub use self::sealed::sealed_values;
 
 /// The content of a secret, or a private key. Encoded as Base64 in JSON, as in the Engine API.
 #[derive(Clone, Default, PartialEq, Eq)]

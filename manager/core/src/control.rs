@@ -295,10 +295,6 @@ pub enum Command {
     UpdateBuildSettings {
         settings: BuildSettings,
     },
-    /// Gives a cluster from an earlier version its key for sealed values.
-    AddSealingKey {
-        key: SecretBytes,
-    },
     Preview {
         application: String,
         command: PreviewCommand,
@@ -388,7 +384,6 @@ impl Command {
             | Self::ReportImageCheck { .. }
             | Self::ReportRequests { .. }
             | Self::UpdateBuildSettings { .. }
-            | Self::AddSealingKey { .. }
             | Self::RotateSealingKey { .. }
             | Self::DeletePreviousSealingKey
             | Self::Preview { .. }
@@ -725,7 +720,6 @@ fn fill(
         Command::ReportImageCheck { result } => Ok(image_check::record(tables, tx, result, now)),
         Command::ReportRequests { samples } => Ok(failing_requests::observe(tables, tx, &samples)),
         Command::UpdateBuildSettings { settings } => builds::update_settings(tables, tx, settings),
-        Command::AddSealingKey { key } => Ok(cluster::add_sealing_key(tables, tx, key)),
         Command::RotateSealingKey { key } => cluster::rotate_sealing_key(tables, tx, key),
         Command::DeletePreviousSealingKey => Ok(cluster::delete_previous_sealing_key(tables, tx)),
         Command::Volumes { command } => {

@@ -59,10 +59,6 @@ pub fn find(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<P
 /// reboot, which fails if it takes too long.
 pub fn lasting(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Problem> {
     let mut problems = current(tables, reachable, now);
-    // The store keeps the kinds of open alerts, and the managers of version 1 can only read those before `Split`.
-    if tables.cluster().is_some_and(|cluster| cluster.version < skep_model::ClusterVersion::CONDITIONS) {
-        problems.retain(|problem| problem.key.kind < ProblemKind::Split);
-    }
     for node in
         tables.nodes.find(Key::Reboot).filter(|node| node.is_rebooting() && node.status.state == NodeState::Down)
     {

@@ -107,15 +107,7 @@ pub struct UpdateResponse {
     pub warnings: Vec<String>,
 }
 
-impl Service {
-    /// Returns how many tasks must still start until the desired number is running. Returns 0 for
-    /// jobs, because their tasks end when they are done.
-    #[must_use]
-    pub fn missing_tasks(&self) -> u64 {
-        let status = self.service_status.unwrap_or_default();
-        if self.job_status.is_some() { 0 } else { status.desired_tasks.saturating_sub(status.running_tasks) }
-    }
-}
+impl Service {}
 
 impl From<&skep_model::Service> for Service {
     fn from(service: &skep_model::Service) -> Self {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use skep_model::cluster::{LostVolume, OverlayEncryption, TaskDefaults};
+use skep_model::cluster::{LostVolume, TaskDefaults};
 use skep_model::node::TlsInfo;
 use skep_model::units::Nanos;
 use skep_model::{ClusterSpec, ClusterVersion, SecretBytes, Timestamp};
@@ -108,9 +108,6 @@ pub struct ExternalCa {
 #[serde(rename_all = "PascalCase", default)]
 pub struct EncryptionConfig {
     pub auto_lock_managers: bool,
-    /// A setting of older versions. The daemon only reads it to refuse `aes-gcm`. Not part of Docker's API.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub overlay_encryption: Option<OverlayEncryption>,
 }
 
 impl From<&ClusterSpec> for SwarmSpec {
@@ -144,10 +141,7 @@ impl From<&ClusterSpec> for SwarmSpec {
                 signing_ca_key: String::new(),
                 external_cas: Vec::new(),
             },
-            encryption_config: EncryptionConfig {
-                auto_lock_managers: spec.encryption_config.auto_lock_managers,
-                overlay_encryption: None,
-            },
+            encryption_config: EncryptionConfig { auto_lock_managers: spec.encryption_config.auto_lock_managers },
             task_defaults: spec.task_defaults.clone(),
         }
     }
@@ -187,7 +181,6 @@ impl SwarmSpec {
         set(&mut spec.ca.force_rotate, self.ca_config.force_rotate);
         spec.ca.signing_ca_cert = self.ca_config.signing_ca_cert;
         spec.encryption_config.auto_lock_managers = self.encryption_config.auto_lock_managers;
-        spec.encryption_config.overlay_encryption = None;
         spec
     }
 
@@ -306,26 +299,5 @@ impl CaConfig {
     #[must_use]
     pub fn root_key(&self) -> SecretBytes {
         SecretBytes::new(self.signing_ca_key.as_bytes().to_vec())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use skep_model::encoding;
-
-    use super::*;
-
-    #[test]
-    fn stored_aes_gcm_setting_is_decoded_but_neither_shown_nor_kept() {
-        // Older versions stored AES-GCM as the variant with index 1.
-        let bytes = encoding::encode(&Some(1u32));
-        let mut stored = ClusterSpec::default();
-        stored.encryption_config.overlay_encryption = encoding::decode(&bytes).unwrap();
-        assert_eq!(stored.encryption_config.overlay_encryption, Some(OverlayEncryption::AesGcm));
-
-        // Clients send back what they have read, so showing the setting would make every update fail.
-        let shown = SwarmSpec::from(&stored);
-        assert_eq!(shown.encryption_config.overlay_encryption, None);
-        assert_eq!(shown.applied_to(stored).encryption_config.overlay_encryption, None);
     }
 }

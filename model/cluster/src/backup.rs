@@ -77,7 +77,7 @@ impl BackupTarget {
 /// The backups that count as those of one cluster: its own, and those that it has inherited (ADR 65).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
 pub struct History {
-    /// `None` in a backup from before backups named their cluster.
+    /// `None` while the store has no cluster yet.
     pub cluster: Option<ClusterId>,
     /// The clusters from which this one was restored, directly or not. Each has the time of the last backup that it
     /// had made by then. If it makes another one, the history has forked.
@@ -85,10 +85,10 @@ pub struct History {
 }
 
 impl History {
-    /// Returns whether a backup is part of the history. One that names no cluster is part of every history.
+    /// Returns whether a backup is part of the history. One that names no cluster is part of no history.
     #[must_use]
     pub fn contains(&self, backup: &Backup) -> bool {
-        let Some(cluster) = backup.cluster else { return true };
+        let Some(cluster) = backup.cluster else { return false };
         self.cluster == Some(cluster) || self.ancestors.get(&cluster).is_some_and(|&last| backup.time <= last)
     }
 
@@ -190,7 +190,7 @@ pub struct Backup {
     /// Whether the backup was only made because another volume of its set was due. It does not count towards the
     /// [`Retention`] of its own volume.
     pub is_companion: bool,
-    /// The cluster that has made the backup. `None` in a backup from before backups named their cluster.
+    /// The cluster that has made the backup. `None` if the snapshot names none.
     pub cluster: Option<ClusterId>,
     /// Whether the last check has found that the target lacks data of the backup.
     pub is_damaged: bool,

@@ -147,24 +147,7 @@ pub const NODE_CERT_EXPIRY_MIN: Nanos = Nanos::from_secs(3600);
 pub struct EncryptionConfig {
     /// Whether managers need the unlock key after a restart.
     pub auto_lock_managers: bool,
-    /// A setting of older versions, which is ignored.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub overlay_encryption: Option<OverlayEncryption>,
 }
-
-/// The protocol that older versions selected for overlay networks. Every value now means WireGuard.
-/// The type remains so that stored data and messages of older nodes can be decoded (ADR 79).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
-pub enum OverlayEncryption {
-    #[default]
-    #[serde(rename = "wireguard")]
-    WireGuard,
-    #[serde(rename = "aes-gcm")]
-    AesGcm,
-}
-
-/// The error for a user who asks for [`OverlayEncryption::AesGcm`].
-pub const AES_GCM_REMOVED: &str = "overlay encryption \"aes-gcm\" was removed: encrypted networks always use WireGuard";
 
 /// Defaults for tasks whose service does not set a value.
 #[derive(Clone, Debug, Default, PartialEq, Extensible, Serialize, Deserialize)]

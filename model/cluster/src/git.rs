@@ -51,8 +51,6 @@ pub struct GitSpec {
     /// The values for `--file` and `--env`. Both may be empty.
     pub files: Vec<String>,
     pub environment: String,
-    /// Whether `compose.override.yaml` only applies if it is among `files`. Not set in the sources of earlier versions.
-    pub skips_override: bool,
 }
 
 /// The keys of a repository. Each may be empty.

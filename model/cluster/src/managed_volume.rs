@@ -121,7 +121,7 @@ pub struct VolumeCopy {
     /// Replaces the usual result of [`Self::replica`], if another current copy has that result, too.
     pub backup_label: Option<String>,
     /// The standby or outdated copies that must be used together have the same value: the ID of one of them. `None`
-    /// if an older leader has made the copy.
+    /// for a copy that has never been a standby or outdated copy.
     pub set: Option<CopyId>,
 }
 

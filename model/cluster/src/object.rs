@@ -26,85 +26,85 @@ macro_rules! with_object_kinds {
     ($callback:ident) => {
         $callback! {
             Cluster($crate::Cluster, $crate::ClusterId) {
-                table: clusters, since: 1, name: |_cluster| None, spec: |cluster| &cluster.spec,
+                table: clusters, since: 10, name: |_cluster| None, spec: |cluster| &cluster.spec,
             }
             Node($crate::Node, $crate::NodeId) {
-                table: nodes, since: 1, name: |_node| None, spec: |node| &node.spec,
+                table: nodes, since: 10, name: |_node| None, spec: |node| &node.spec,
             }
             Service($crate::Service, $crate::ServiceId) {
                 table: services,
-                since: 1,
+                since: 10,
                 name: |service| (!service.removed).then_some(service.spec.name.as_str()),
                 spec: |service| &service.spec,
             }
             Task($crate::Task, $crate::TaskId) {
-                table: tasks, since: 1, name: |_task| None, spec: |task| &task.spec,
+                table: tasks, since: 10, name: |_task| None, spec: |task| &task.spec,
             }
             Secret($crate::Secret, $crate::SecretId) {
-                table: secrets, since: 1, name: |secret| Some(&secret.spec.name), spec: |secret| &secret.spec,
+                table: secrets, since: 10, name: |secret| Some(&secret.spec.name), spec: |secret| &secret.spec,
             }
             Config($crate::Config, $crate::ConfigId) {
-                table: configs, since: 1, name: |config| Some(&config.spec.name), spec: |config| &config.spec,
+                table: configs, since: 10, name: |config| Some(&config.spec.name), spec: |config| &config.spec,
             }
             Network($crate::Network, $crate::NetworkId) {
-                table: networks, since: 1, name: |network| Some(&network.spec.name), spec: |network| &network.spec,
+                table: networks, since: 10, name: |network| Some(&network.spec.name), spec: |network| &network.spec,
             }
             NetworkAttachment($crate::NetworkAttachment, $crate::AttachmentId) {
-                table: attachments, since: 1, name: |_attachment| None, spec: |attachment| attachment,
+                table: attachments, since: 10, name: |_attachment| None, spec: |attachment| attachment,
             }
             CsiVolume($crate::CsiVolume, $crate::CsiVolumeId) {
-                table: csi_volumes, since: 1, name: |volume| Some(&volume.spec.name), spec: |volume| &volume.spec,
+                table: csi_volumes, since: 10, name: |volume| Some(&volume.spec.name), spec: |volume| &volume.spec,
             }
             Application($crate::Application, $crate::ApplicationId) {
                 table: applications,
-                since: 1,
+                since: 10,
                 name: |application| Some(&application.name),
                 spec: |application| &application.rollout,
             }
             Release($crate::Release, $crate::ReleaseId) {
-                table: releases, since: 1, name: |_release| None, spec: |release| &release.spec,
+                table: releases, since: 10, name: |_release| None, spec: |release| &release.spec,
             }
             RouteSettings($crate::RouteSettings, $crate::RouteSettingsId) {
-                table: route_settings, since: 1, name: |_settings| None, spec: |settings| &settings.spec,
+                table: route_settings, since: 10, name: |_settings| None, spec: |settings| &settings.spec,
             }
             Certificate($crate::Certificate, $crate::CertificateId) {
                 table: certificates,
-                since: 1,
+                since: 10,
                 name: |certificate| Some(&certificate.host),
                 spec: |certificate| &certificate.challenge,
             }
             ManagedVolume($crate::ManagedVolume, $crate::ManagedVolumeId) {
-                table: managed_volumes, since: 1, name: |_volume| None, spec: |volume| &volume.name,
+                table: managed_volumes, since: 10, name: |_volume| None, spec: |volume| &volume.name,
             }
             BackupTarget($crate::BackupTarget, $crate::BackupTargetId) {
-                table: backup_targets, since: 1, name: |_target| None, spec: |target| &target.location,
+                table: backup_targets, since: 10, name: |_target| None, spec: |target| &target.location,
             }
             VolumeOperation($crate::VolumeOperation, $crate::OperationId) {
-                table: volume_operations, since: 1, name: |_operation| None, spec: |operation| &operation.batch,
+                table: volume_operations, since: 10, name: |_operation| None, spec: |operation| &operation.batch,
             }
             User($crate::User, $crate::UserId) {
-                table: users, since: 1, name: |user| Some(&user.spec.name), spec: |user| &user.spec,
+                table: users, since: 10, name: |user| Some(&user.spec.name), spec: |user| &user.spec,
             }
             AlertReceiver($crate::AlertReceiver, $crate::AlertReceiverId) {
                 table: alert_receivers,
-                since: 1,
+                since: 10,
                 name: |receiver| Some(&receiver.spec.name),
                 spec: |receiver| &receiver.spec,
             }
             Adoption($crate::Adoption, $crate::AdoptionId) {
                 table: adoptions,
-                since: 1,
+                since: 10,
                 name: |adoption| Some(&adoption.application),
                 spec: |adoption| &adoption.phase,
             }
             DnsName($crate::DnsName, $crate::DnsNameId) {
-                table: dns_names, since: 1, name: |name| Some(&name.host), spec: |name| &name.may_adopt,
+                table: dns_names, since: 10, name: |name| Some(&name.host), spec: |name| &name.may_adopt,
             }
             GitSource($crate::GitSource, $crate::GitSourceId) {
-                table: git_sources, since: 1, name: |_source| None, spec: |source| &source.spec,
+                table: git_sources, since: 10, name: |_source| None, spec: |source| &source.spec,
             }
             Operation($crate::Operation, $crate::OperationId) {
-                table: operations, since: 2, name: |_operation| None, spec: |operation| &operation.kind,
+                table: operations, since: 10, name: |_operation| None, spec: |operation| &operation.kind,
             }
         }
     };
@@ -192,6 +192,7 @@ macro_rules! objects {
         }
 
         $(
+            const _: () = assert!($since >= ClusterVersion::FIRST.0, "no cluster has a version below the first");
             const _: () = assert!($since <= ClusterVersion::LATEST.0, "raise ClusterVersion::LATEST for the new kind");
 
             impl Record for $type {

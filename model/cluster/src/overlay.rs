@@ -172,8 +172,6 @@ pub struct Peer {
     pub addresses: Vec<IpAddr>,
     /// The TCP port of the node's manager. `None` for a worker.
     pub control_port: Option<u16>,
-    /// The protocol that older nodes use for this peer. This version ignores the field.
-    pub encryption: crate::cluster::OverlayEncryption,
     /// The current key of the node's certificate. Workers need it to refuse replaced keys.
     pub node_key: Option<NodeKey>,
     /// Whether the leader has marked the node as down.

@@ -135,7 +135,7 @@ pub struct UsedValues {
     pub given_files: BTreeSet<String>,
     /// The optional env files that do not exist.
     pub missing_files: BTreeSet<String>,
-    /// The name of the environment, or `default`. An earlier client has not reported it.
+    /// The name of the environment, or `default`. `None` if the request does not say, which the API allows.
     pub environment: Option<String>,
 }
 

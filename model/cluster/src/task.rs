@@ -178,8 +178,7 @@ pub enum FailureKind {
     Start,
 }
 
-/// The reason why a node has ended a task to protect itself. These are not kinds of [`FailureKind`], because managers of
-/// cluster version 1 skip an unknown field, but cannot decode an unknown variant.
+/// The reason why a node has ended a task to protect itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Extensible)]
 pub enum Eviction {
     /// The node has removed the container of a preview to free its disk.

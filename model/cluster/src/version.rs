@@ -14,9 +14,8 @@ use crate::encoding::{Decode, Encode};
 pub struct ClusterVersion(pub u32);
 
 impl Default for ClusterVersion {
-    /// Returns the first version.
     fn default() -> Self {
-        Self(1)
+        Self::FIRST
     }
 }
 
@@ -56,20 +55,11 @@ fn advice(nodes: &[String]) -> String {
 }
 
 impl ClusterVersion {
+    /// The version of the first release. Development builds have used lower numbers, and can therefore neither join a
+    /// cluster nor be installed by an upgrade.
+    pub const FIRST: Self = Self(10);
     /// The highest version that this build supports.
-    ///
-    /// 1. The first release.
-    /// 2. The headers of operations, upgrades by the leader, and deployments that wait for the data of a preview.
-    ///    Also the conditions of nodes, and the allowed clients of published ports.
-    pub const LATEST: Self = Self(2);
-    /// The first version whose leader stores all operations, and carries them out.
-    pub const OPERATIONS: Self = Self(2);
-    /// The first version whose leader acts on the conditions of nodes.
-    pub const CONDITIONS: Self = Self(2);
-    /// The first version whose nodes keep other clients than the allowed ones from a published port.
-    pub const ALLOWED_CLIENTS: Self = Self(2);
-    /// The first version whose leader records the images of each application.
-    pub const OWNED_IMAGES: Self = Self(2);
+    pub const LATEST: Self = Self::FIRST;
 
     /// Returns an error if a binary that supports up to `supported` cannot be part of a cluster
     /// with this version.

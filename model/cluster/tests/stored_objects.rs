@@ -1,6 +1,6 @@
 //! Tests that this version can read objects stored by older versions.
 //!
-//! `stored/objects.bin` was written at cluster version 1, with `SKEP_UPDATE_STORED=1`, and must not change.
+//! `stored/objects.bin` was written for the first release, with `SKEP_UPDATE_STORED=1`, and must not change.
 //! If this test fails, an upgrade would make the state of existing swarms unreadable.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -74,7 +74,7 @@ fn cluster() -> Cluster {
         state_differences: [].into(),
         image_check: Default::default(),
         registry_logins: Vec::new(),
-        version: skep_model::ClusterVersion(1),
+        version: skep_model::ClusterVersion::FIRST,
     }
 }
 
@@ -88,7 +88,7 @@ fn node() -> Node {
         spec: NodeSpec { labels: labels(), ..NodeSpec::default() },
         description: NodeDescription {
             failing_loops: [].into(),
-            cluster_version: skep_model::ClusterVersion(1),
+            cluster_version: skep_model::ClusterVersion::FIRST,
             hostname: "n1".into(),
             platform,
             resources,

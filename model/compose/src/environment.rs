@@ -259,10 +259,10 @@ fn value(text: &str) -> Option<(EnvFileValue, &str)> {
     }
 }
 
-/// Returns whether a text contains a value from `skep secret seal`, in the current or the old format.
+/// Returns whether a text contains a sealed value of any kind, such as one from `skep secret seal`.
 #[must_use]
 pub fn has_sealed_value(text: &str) -> bool {
-    text.contains("SEALED[YWdl")
+    skep_secret_bytes::sealed_values(text.as_bytes()).next().is_some()
 }
 
 #[cfg(test)]

@@ -443,16 +443,16 @@ mod tests {
         let mut transaction = Transaction::new(Timestamp::NEVER);
         transaction.create(secret(1, "a"));
         assert_eq!(tables.check_kinds(&transaction), Ok(()));
-        for (number, supported) in [(1, 1), (2, 0)] {
+        for (number, supported) in [(1, 10), (2, 9)] {
             let mut node = testing::node(number);
             node.description.cluster_version = ClusterVersion(supported);
             apply(&mut tables, Action::Create(node.into())).unwrap();
         }
-        let older = Cluster { version: ClusterVersion(0), ..Cluster::clone(tables.cluster().unwrap()) };
+        let older = Cluster { version: ClusterVersion(9), ..Cluster::clone(tables.cluster().unwrap()) };
         apply(&mut tables, Action::Update(older.into())).unwrap();
         assert_eq!(
             tables.check_kinds(&transaction).unwrap_err().to_string(),
-            "a secret needs cluster version 1, but the cluster has version 0: upgrade or remove these nodes: n2"
+            "a secret needs cluster version 10, but the cluster has version 9: upgrade or remove these nodes: n2"
         );
     }
 

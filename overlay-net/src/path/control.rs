@@ -18,7 +18,6 @@ const CONTROL_HEADER: [u8; 20] = [0x45, 0, 0, CONTROL_LEN as u8, 0, 0, 0, 0, 1, 
 /// Length of a control message in bytes: IPv4 header, type, a zero, the value, and more zeros.
 /// Nodes of all versions expect exactly this length.
 const CONTROL_LEN: usize = 58;
-// Do not reuse the types 1 and 2: older nodes exchange AES-GCM keys with them (ADR 79).
 const PING: u8 = 3;
 const PONG: u8 = 4;
 
@@ -58,8 +57,8 @@ impl ControlMessage {
 pub(super) mod tests {
     use super::*;
 
-    /// Returns a message with the value 1500, as a node with AES-GCM encodes it.
-    pub(crate) fn message_of_older_node(kind: u8) -> Vec<u8> {
+    /// Returns a message with the value 1500.
+    pub(crate) fn message_of_kind(kind: u8) -> Vec<u8> {
         let mut packet = vec![0; 58];
         packet[..10].copy_from_slice(&[0x45, 0, 0, 58, 0, 0, 0, 0, 1, 253]);
         packet[20] = kind;
@@ -68,16 +67,16 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn pings_keep_the_format_of_older_nodes() {
+    fn pings_and_pongs_have_a_fixed_format() {
         let probe_bytes = 1500;
         for (kind, message) in [(3, ControlMessage::Ping { probe_bytes }), (4, ControlMessage::Pong { probe_bytes })] {
-            let packet = message_of_older_node(kind);
+            let packet = message_of_kind(kind);
             assert_eq!(message.encode(), packet);
             assert_eq!(ControlMessage::decode(&packet), Some(message));
             assert!(!ControlMessage::matches(&packet[1..]));
         }
         for unknown in [1, 2, 9] {
-            assert_eq!(ControlMessage::decode(&message_of_older_node(unknown)), None);
+            assert_eq!(ControlMessage::decode(&message_of_kind(unknown)), None);
         }
     }
 }

@@ -168,8 +168,7 @@ impl TapQueue {
         let len = packet.len();
         peer.count_received(len);
 
-        // Do not learn the peer's address from control messages: an older node may send them from a
-        // port on which it does not listen.
+        // A control message ends here. Only the packets of tasks update the peer's address.
         if ControlMessage::matches(packet) {
             if let Some(message) = ControlMessage::decode(packet) {
                 self.tunnels.handle_control_message(tunnel, message, &mut batch.scratch);

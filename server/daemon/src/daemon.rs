@@ -19,7 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::{listeners, metrics};
+use crate::{data_format, listeners, metrics};
 
 const RELEASE_MEMORY_INTERVAL: Duration = Duration::from_secs(10);
 const WAKEUP_INTERVAL: Duration = Duration::from_millis(500);
@@ -100,9 +100,11 @@ async fn run_until_stopped(config: DaemonConfig, set_log_level: &dyn Fn(&str)) -
     anyhow::ensure!(nix::unistd::geteuid().is_root(), "the daemon must run as root: start it with sudo");
     // The shims, the proxy and the data path inherit this, and containers get their own. It is forbidden in some containers.
     let _ = std::fs::write("/proc/self/oom_score_adj", "-999");
+    data_format::check_data_format(&config.data_root)?;
     create_dirs(&config)?;
     let _lock = lock(&config.data_root)?;
     crate::volume_mount::require_mounted(&config.data_root)?;
+    data_format::record(&config.data_root)?;
     // Open the sockets first: the engine starts containers that mount them. Clients that connect now
     // get a response once the daemon is ready.
     let sockets = listeners::open(&config).await?;
@@ -245,7 +247,7 @@ pub(crate) fn lock(data_root: &Path) -> anyhow::Result<std::fs::File> {
 }
 
 fn daemon_id(data_root: &Path) -> anyhow::Result<String> {
-    let path = data_root.join("daemon-id");
+    let path = data_root.join(data_format::DAEMON_ID_FILE);
     // A power cut or a full disk during the first start may have left an empty file.
     if let Ok(id) = std::fs::read_to_string(&path)
         && !id.trim().is_empty()

@@ -3,6 +3,7 @@
 #![warn(clippy::disallowed_methods)]
 
 mod daemon;
+mod data_format;
 mod host_check;
 mod listeners;
 mod memory_watchdog;
@@ -15,6 +16,7 @@ mod volume_disk;
 mod volume_mount;
 
 pub use daemon::run;
+pub use data_format::check_data_format;
 pub use host_check::{Finding, Severity, check_host};
 pub use shutdown::shut_down;
 pub use skep_membership::supported_version;

@@ -23,7 +23,7 @@ use skep_model::container::MountKind;
 use skep_model::owned_image::{ImageOrigin, OwnedImage};
 use skep_model::preview::application_name;
 use skep_model::user::{Principal, Role};
-use skep_model::{AddressRules, Application, ClusterVersion, Owner, ServiceSpec, Timestamp, User, with_causes};
+use skep_model::{AddressRules, Application, Owner, ServiceSpec, Timestamp, User, with_causes};
 use skep_raft_store::Tables;
 
 /// The images that one request may use. As an argument of a handler, it is for the application in [`APPLICATION_HEADER`].
@@ -239,13 +239,7 @@ impl ImageScope {
         if self.is_confined() && !images.is_empty() {
             let principal = self.deployer.as_ref().map_or(Principal::Root, |user| Principal::User(user.id));
             let command = Command::RecordImages { application: self.application()?.id, images };
-            if let Err(error) = self.state.swarm.manager().await?.execute(principal, command).await {
-                // An older leader does not know the command.
-                self.tables
-                    .require_version(ClusterVersion::OWNED_IMAGES, "an image of a deployer or a preview")
-                    .map_err(ApiError::conflict)?;
-                return Err(error.into());
-            }
+            self.state.swarm.manager().await?.execute(principal, command).await?;
         }
         Ok(())
     }

@@ -12,7 +12,6 @@ use skep_http::query::{Query, parse_flag};
 use skep_http::{ApiError, Caller, State};
 use skep_manager_core::control::Command;
 use skep_membership::{InitRequest, JoinRequest};
-use skep_model::cluster::{AES_GCM_REMOVED, OverlayEncryption};
 use skep_model::node::TlsInfo;
 use skep_model::{Cluster, ClusterSpec, SecretBytes};
 use skep_pki::IssuerInfo;
@@ -60,9 +59,6 @@ fn text(secret: &SecretBytes) -> String {
 }
 
 fn reject_unsupported_settings(spec: &SwarmSpec) -> Result<(), ApiError> {
-    if spec.encryption_config.overlay_encryption == Some(OverlayEncryption::AesGcm) {
-        return Err(ApiError::unsupported(AES_GCM_REMOVED));
-    }
     if spec.ca_config.external_cas.is_empty() {
         return Ok(());
     }
@@ -239,13 +235,4 @@ pub(super) async fn unlock(state: State, body: JsonBody) -> Result<(), ApiError>
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn request_for_aes_gcm_is_refused() {
-        for (protocol, is_accepted) in [("wireguard", true), ("aes-gcm", false)] {
-            let body = serde_json::json!({"EncryptionConfig": {"OverlayEncryption": protocol}});
-            let spec: SwarmSpec = serde_json::from_value(body).unwrap();
-            assert_eq!(reject_unsupported_settings(&spec).is_ok(), is_accepted, "{protocol}");
-        }
-    }
 }

@@ -148,7 +148,6 @@ impl Job<'_> {
             format!("--git-commit={}", short_commit(&self.run.commit)),
             format!("--git-subject={subject}"),
         ]);
-        words.extend(spec.skips_override.then(|| "--git-skips-override".to_owned()));
         if self.branch.confirmed.as_ref() == Some(&self.run.commit) {
             words.extend(self.branch.accepted_risks.iter().map(|risk| format!("--accept={risk}")));
         }

@@ -28,10 +28,9 @@ impl Audience {
         }
     }
 
-    /// Returns `None` if the cluster has never sealed anything, and was created by an earlier version.
+    /// Returns `None` if this manager has no state yet.
     pub fn key(&self, tables: &Tables) -> Option<SealingKey> {
-        let root = tables.cluster().map(|cluster| &cluster.sealing_key).filter(|key| !key.is_empty())?;
-        Some(self.derive(root))
+        Some(self.derive(&tables.cluster()?.sealing_key))
     }
 
     fn previous_key(&self, tables: &Tables) -> Option<SealingKey> {
@@ -124,12 +123,9 @@ impl Opener {
                 "it is not for application {application} on this cluster, or has a key that was rotated. Seal the \
                  original value with 'skep secret seal -p {application}'"
             ),
-            Err(error @ OpenError::OldFormat) => {
+            Err(error @ OpenError::UnknownKind) => {
                 let flag = if *is_previews { " --previews" } else { "" };
-                format!(
-                    "{error}. Seal the original value again with 'skep secret seal -p {application}{flag}'. Public \
-                     keys that start with 'age1' no longer work: add --recipient to get the key for libsodium"
-                )
+                format!("{error}. Seal the original value again with 'skep secret seal -p {application}{flag}'")
             }
             Err(error @ OpenError::Damaged) => error.to_string(),
         };

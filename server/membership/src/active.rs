@@ -566,10 +566,7 @@ impl ActiveNode {
 
     /// Replaces an expired certificate by one from `manager`, and connects to that manager. The known ones may be gone by now.
     pub(super) async fn return_with(&self, identity: NodeIdentity, manager: &str) -> anyhow::Result<()> {
-        anyhow::ensure!(
-            identity.peer.node() == self.id(),
-            "the managers have an earlier version of Skep: upgrade them first"
-        );
+        anyhow::ensure!(identity.peer.node() == self.id(), "the manager has issued a certificate for another node");
         self.replace_identity(|_| identity).await?;
         self.bulk.moved_managers().latest.send_replace(manager.to_owned());
         anyhow::ensure!(

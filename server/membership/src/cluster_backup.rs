@@ -17,7 +17,7 @@ use skep_manager_core::access::owned_images;
 use skep_manager_core::nodes::images::service_images;
 use skep_manager_core::{managed_volumes, routes};
 use skep_model::backup::History;
-use skep_model::encoding::{Decode, decode, encode};
+use skep_model::encoding::{Decode, DecodeError, decode, encode};
 use skep_model::work::WorkError;
 use skep_model::{ClusterVersion, Extensible, Object, SecretBytes, Timestamp, with_causes};
 use skep_raft_store::Tables;
@@ -64,27 +64,43 @@ pub(super) struct ClusterState {
     pub(super) objects: Vec<Object>,
 }
 
+/// The content of a backup's state file.
+#[derive(Debug)]
+pub(super) enum Unsealed {
+    State(Box<ClusterState>),
+    /// The file was not sealed with the user's key.
+    Forged,
+    /// The file has a format from before the first release.
+    OfDevelopmentBuild,
+}
+
 impl ClusterState {
     fn seal(&self, version: ClusterVersion, key: &SecretBytes) -> Vec<u8> {
         let records = [encode(&version), encode(&self.summary)].into_iter().chain(self.objects.iter().map(encode));
         seal::seal(key, &records.map(SecretBytes::new).collect::<Vec<_>>())
     }
 
-    /// Returns `None` if the state was not sealed with `key`, and an error if this version of Skep
-    /// cannot read it.
-    pub(super) fn unseal(sealed: &[u8], key: &SecretBytes) -> Result<Option<Self>, String> {
+    /// Decrypts and decodes a state. Fails if it needs a newer version of Skep: a restore must not fall back to an
+    /// older backup then.
+    pub(super) fn unseal(sealed: &[u8], key: &SecretBytes) -> Result<Unsealed, String> {
         fn read<T: Decode<()>>(record: &SecretBytes) -> Result<T, String> {
             decode(record.expose()).map_err(|error| format!("cannot decode the backup: {}", with_causes(&error)))
         }
         let records = seal::unseal(key, sealed).unwrap_or_default();
-        let [version, summary, objects @ ..] = records.as_slice() else { return Ok(None) };
-        let (version, supported): (ClusterVersion, _) = (read(version)?, crate::supported_version());
+        let [version, summary, objects @ ..] = records.as_slice() else { return Ok(Unsealed::Forged) };
+        if matches!(decode::<ClusterVersion>(version.expose()), Err(DecodeError::Older { .. })) {
+            return Ok(Unsealed::OfDevelopmentBuild);
+        }
+
+        let version: ClusterVersion = read(version)?;
+        let supported = crate::supported_version();
         if version > supported {
             return Err(format!(
                 "the backup has cluster version {version}, and this Skep supports up to {supported}: install a newer one"
             ));
         }
-        Ok(Some(Self { summary: read(summary)?, objects: objects.iter().map(read).collect::<Result<_, _>>()? }))
+        let objects = objects.iter().map(read).collect::<Result<_, _>>()?;
+        Ok(Unsealed::State(Box::new(Self { summary: read(summary)?, objects })))
     }
 }
 
@@ -178,4 +194,19 @@ async fn blocking<T: Send + 'static>(
 ) -> Result<T, WorkError> {
     let result = tokio::task::spawn_blocking(work).await.map_err(std::io::Error::other).flatten();
     result.map_err(|error| permanent(format!("cannot write the cluster's backup: {}", with_causes(&error))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backup_of_a_development_build_is_recognized_and_not_decoded() {
+        let key = SecretBytes::new(b"key".to_vec());
+        // Each record starts with its format. The first record has the cluster version.
+        let records = [SecretBytes::new(vec![4, 2]), SecretBytes::new(vec![4, 0])];
+
+        let unsealed = ClusterState::unseal(&seal::seal(&key, &records), &key);
+        assert!(matches!(unsealed, Ok(Unsealed::OfDevelopmentBuild)), "{unsealed:?}");
+    }
 }

@@ -50,6 +50,7 @@ use state::NodeStateFile;
 use tokio::sync::{Notify, RwLock, watch};
 
 use crate::state::LOCK_FILE;
+pub use crate::state::{check_format, state_format};
 
 const CONTROL_PORT: u16 = NodePorts::USUAL.control;
 const DATA_PATH_PORT: u16 = NodePorts::USUAL.data_path;

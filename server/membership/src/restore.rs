@@ -22,7 +22,7 @@ use skep_model::{BackupTarget, NodeId, Object, SecretBytes, Timestamp, with_caus
 
 pub use self::histories::BackedUpCluster;
 use self::histories::Survey;
-use super::cluster_backup::{BackedUpImage, ClusterState, STATE_FILE};
+use super::cluster_backup::{BackedUpImage, ClusterState, STATE_FILE, Unsealed};
 use super::{InitRequest, Swarm, SwarmError, failed};
 
 /// The directory in the data root that holds the files of the backup while they are read.
@@ -116,11 +116,9 @@ impl Swarm {
             ..init
         })?;
         cluster.cluster.builds = settings.builds;
-        if !settings.sealing_key.is_empty() {
-            cluster.cluster.sealing_key = settings.sealing_key;
-            cluster.cluster.previous_sealing_key = settings.previous_sealing_key;
-            cluster.cluster.registry_logins = settings.registry_logins;
-        }
+        cluster.cluster.sealing_key = settings.sealing_key;
+        cluster.cluster.previous_sealing_key = settings.previous_sealing_key;
+        cluster.cluster.registry_logins = settings.registry_logins;
         let mut missing_images: Vec<_> =
             summary.missing_images.iter().map(|it| format!("{it}: not in the backup")).collect();
         missing_images.extend(self.import_images(&reader, &backup, summary.images).await?);
@@ -291,12 +289,15 @@ impl Reader {
                 Err(error) if error.is_temporary => return Err(error),
                 Err(error) => error.message,
                 Ok(()) => match self.unseal().await? {
-                    Some(state)
+                    Unsealed::State(state)
                         if state.summary.time == backup.time && state.summary.history.cluster == backup.cluster =>
                     {
-                        return Ok(Some((backup.clone(), state)));
+                        return Ok(Some((backup.clone(), *state)));
                     }
-                    _ => "a manager with this key has not made it".to_owned(),
+                    Unsealed::State(_) | Unsealed::Forged => "a manager with this key has not made it".to_owned(),
+                    Unsealed::OfDevelopmentBuild => {
+                        "it is from a development build before Skep 0.1, and only that build can restore it".to_owned()
+                    }
                 },
             };
             unusable.push(format!("{}: {reason}", backup.short_id()));
@@ -319,13 +320,13 @@ impl Reader {
         })
     }
 
-    async fn unseal(&self) -> Result<Option<ClusterState>, WorkError> {
+    async fn unseal(&self) -> Result<Unsealed, WorkError> {
         let path = self.dir.join(STATE_FILE);
         let key = self.key.clone();
         let unsealed = tokio::task::spawn_blocking(move || {
             // A forged backup can have a symlink or a device here.
             if !path.symlink_metadata().is_ok_and(|meta| meta.is_file() && meta.len() <= STATE_LEN_MAX) {
-                return Ok(None);
+                return Ok(Unsealed::Forged);
             }
             let sealed = std::fs::read(&path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
             ClusterState::unseal(&sealed, &key)

@@ -1,11 +1,13 @@
 //! The file with a node's swarm settings, next to its certificate.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use skep_model::NodeId;
+use skep_model::encoding::FORMAT_VERSION;
 use skep_model::node_ports::NodePorts;
 use skep_pki::NodeIdentity;
 
@@ -14,12 +16,11 @@ const FILE: &str = "state.json";
 pub(super) const ROUTES_FILE: &str = "routes";
 /// The name of [`FILE`] while the data of a node that has left is being deleted.
 const DELETING: &str = "deleting";
-/// The version of the file format. Newer formats are rejected.
-const FORMAT: u32 = 1;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct NodeStateFile {
-    format: u32,
+    /// [`FORMAT_VERSION`]. A file with another format is refused.
+    format: u8,
     pub(crate) node: NodeId,
     pub(crate) listen: SocketAddr,
     /// The address that this node advertises, as `host:port`. It is only `:port` if other nodes use
@@ -68,7 +69,7 @@ impl NodeStateFile {
         data_path_port: u16,
     ) -> Self {
         Self {
-            format: FORMAT,
+            format: FORMAT_VERSION,
             node,
             listen,
             advertise: advertise.to_owned(),
@@ -130,15 +131,8 @@ impl NodeStateFile {
         match std::fs::read(&path) {
             Ok(bytes) => {
                 let damaged = |error| anyhow::anyhow!("cannot parse {}: {error}", path.display());
-                let state: serde_json::Value = serde_json::from_slice(&bytes).map_err(damaged)?;
-                // Check the format first, as newer files may have other fields.
-                let format = state["format"].as_u64().unwrap_or(0);
-                anyhow::ensure!(
-                    format <= FORMAT.into(),
-                    "{} has format {format}, this version of skep reads up to {FORMAT}: upgrade skep on this node",
-                    path.display()
-                );
-                serde_json::from_value(state).map(Some).map_err(damaged)
+                check_format(&path, format_of(&bytes).map_err(damaged)?)?;
+                serde_json::from_slice(&bytes).map(Some).map_err(damaged)
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(anyhow::anyhow!("cannot read {}: {error}", path.display())),
@@ -198,6 +192,40 @@ impl NodeStateFile {
     }
 }
 
+/// Checks the format that the file or directory at `path` states.
+///
+/// # Errors
+///
+/// Fails unless it is the format that this build reads.
+pub fn check_format(path: &Path, format: u64) -> anyhow::Result<()> {
+    let path = path.display();
+    match format.cmp(&FORMAT_VERSION.into()) {
+        Ordering::Equal => Ok(()),
+        Ordering::Greater => anyhow::bail!(
+            "{path} has format {format}, this version of skep reads {FORMAT_VERSION}: upgrade skep on this node"
+        ),
+        Ordering::Less => anyhow::bail!(
+            "{path} is from a development build before Skep 0.1, and this version cannot read it. It was not changed: \
+             use that build to copy your data out, and then start with an empty data root"
+        ),
+    }
+}
+
+/// Returns the format of the node's state in `dir`, or `None` if there is no readable state.
+#[must_use]
+pub fn state_format(dir: &Path) -> Option<u64> {
+    format_of(&std::fs::read(dir.join(FILE)).ok()?).ok()
+}
+
+/// Reads only the format of a state file, because the other fields depend on it.
+fn format_of(json: &[u8]) -> serde_json::Result<u64> {
+    #[derive(Deserialize)]
+    struct Header {
+        format: u64,
+    }
+    serde_json::from_slice::<Header>(json).map(|header| header.format)
+}
+
 /// The name of the file with the encrypted [`KeyLock`], in the directory for certificates. The file
 /// exists while the keys are encrypted.
 pub(crate) const LOCK_FILE: &str = "swarm-node.lock";
@@ -205,6 +233,16 @@ pub(crate) const LOCK_FILE: &str = "swarm-node.lock";
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn state_of_a_development_build_is_refused_and_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join(FILE), r#"{"format": 1, "is_restoring": true}"#).unwrap();
+
+        NodeStateFile::finish_deletion(dir.path()).unwrap();
+        let error = NodeStateFile::load(dir.path()).unwrap_err().to_string();
+        assert!(error.contains("from a development build"), "{error}");
+    }
 
     #[test]
     fn advertised_address_follows_its_own_interface() {

@@ -70,14 +70,6 @@ pub(crate) async fn cancel(state: State, caller: Caller, Path(prefix): Path<Stri
     if !ids.is_empty() {
         return Err(ApiError::bad_request(format!("the IDs of several operations start with {prefix}")));
     }
-    let Err(error) = manager.execute(caller.principal(), Command::CancelOperation { id }).await else { return Ok(()) };
-    // A leader of an earlier version cannot decode the command.
-    if error.reason == ControlErrorKind::Unavailable {
-        tables.require_version(ObjectKey::Operation(id).since(), "cancelling").map_err(|needed| {
-            ApiError::conflict(format!(
-                "{needed}. Until then, cancel it with the skep of a manager that is not upgraded"
-            ))
-        })?;
-    }
-    Err(error.into())
+    manager.execute(caller.principal(), Command::CancelOperation { id }).await?;
+    Ok(())
 }

@@ -8,26 +8,15 @@ use skep_http::sealing::{Audience, Opener, random_key};
 use skep_http::{ApiError, Caller, State};
 use skep_manager_core::control::Command;
 use skep_model::SecretBytes;
-use skep_model::user::Principal;
-use skep_sealed::OpenError;
 
 pub(crate) async fn seal(state: State, Path(name): Path<String>, body: JsonBody) -> Result<Json<Sealed>, ApiError> {
     let SealRequest { values, for_previews } = parse(&body)?;
-    if values.iter().any(|value| skep_sealed::has_old_format(value.expose())) {
-        let reason = OpenError::OldFormat;
-        return Err(ApiError::bad_request(format!("cannot seal a value again: {reason}. Seal the original value")));
-    }
-
     let manager = state.swarm.manager().await?;
-    let mut tables = manager.read().await?;
+    let tables = manager.read().await?;
     let mut audience = Audience::of_deployment(&tables, &name);
     audience.is_previews |= for_previews;
 
-    if audience.key(&tables).is_none() {
-        manager.execute(Principal::Root, Command::AddSealingKey { key: random_key() }).await?;
-        tables = manager.read().await?;
-    }
-    let key = audience.key(&tables).ok_or_else(|| ApiError::internal("the cluster has no key for sealed values"))?;
+    let key = audience.key(&tables).ok_or_else(|| ApiError::internal("this manager has no state yet"))?;
 
     let opener = Opener::new(&tables, audience);
     let seal = |value: &SecretBytes| {

@@ -86,7 +86,7 @@ pub(super) async fn run(client: &Client, args: NodeAddArgs) -> anyhow::Result<()
     if !node.status.message.is_empty() {
         print_line(&format!("Problem on {name}: {}", node.status.message))?;
     }
-    // A manager of an earlier version cannot try the ports.
+    // The node has joined, so a check that cannot run does not fail the command.
     for finding in crate::commands::check::node_ports(client).await.unwrap_or_default() {
         if let Some(problem) = finding.problem {
             print_warning(crate::output::escape_controls(&format!("{}: {problem}", finding.subject)));
@@ -150,8 +150,7 @@ async fn choose_address(
         .extend(others.iter().filter(|&&ip| ip != advertised.ip()).map(|&ip| SocketAddr::new(ip, advertised.port())));
     let list = Vec::from_iter(candidates.iter().map(ToString::to_string));
     let script = format!("skep first-reachable {}", shlex::try_join(list.iter().map(String::as_str))?);
-    // An earlier version of Skep lacks this command.
-    let Ok(answer) = shell.run(&script, None) else { return Ok(advertised) };
+    let answer = shell.run(&script, None)?;
     let reachable = candidates.into_iter().find(|candidate| candidate.to_string() == answer.trim()).with_context(|| {
         format!(
             "the host cannot reach this manager at {}: open {} between the nodes, in your provider's firewall and in that of each host",

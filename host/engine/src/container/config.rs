@@ -564,7 +564,6 @@ pub struct HealthCheck {
     pub start_interval: Duration,
     /// Whether the check also runs every second until its first success. Failures of these additional
     /// checks do not count. Tasks use this, because they are unreachable until they are healthy.
-    #[serde(default)]
     pub probes_early: bool,
 }
 

@@ -61,7 +61,6 @@ pub(crate) struct ShimConfig {
     pub(crate) log: LogConfig,
     pub(crate) log_path: PathBuf,
     pub(crate) log_subject: ContainerMetadata,
-    #[serde(default)]
     pub(crate) log_archive: Option<Destination>,
     /// The container's directory for state that is not needed after a restart of the host.
     pub(crate) run_dir: PathBuf,
@@ -79,7 +78,6 @@ pub(crate) struct ShimConfig {
     /// The host user id that owns the pipes of the standard streams. It is the id of the program's
     /// user, so that the program can open `/dev/stdout`. `None` leaves the owner unchanged.
     pub(crate) owner: Option<u32>,
-    #[serde(default)]
     pub(crate) needs_lease: bool,
     /// The mount namespace in which to call libcontainer. `None` selects the host's.
     pub(crate) namespace: Option<SmallNamespace>,

@@ -51,12 +51,10 @@ pub struct ContainerExit {
     pub finished_at: Timestamp,
     pub oom_killed: bool,
     /// Present if the host has lacked the memory, and not the container's limit: the container's peak usage in bytes, or 0.
-    #[serde(default)]
     pub host_shortage: Option<u64>,
     /// The reason why the start failed, the shim killed the process, or the exit code is unknown.
     /// Empty otherwise.
     pub error: String,
-    #[serde(default)]
     pub cause: ExitCause,
 }
 
@@ -103,6 +101,5 @@ pub(crate) struct ExitRecord {
     pub(crate) code: i32,
     pub(crate) at_nanos: i64,
     pub(crate) oom_killed: bool,
-    #[serde(default)]
     pub(crate) host_shortage: Option<u64>,
 }

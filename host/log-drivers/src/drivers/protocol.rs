@@ -17,7 +17,6 @@ pub struct ContainerMetadata {
     pub image: String,
     pub image_id: String,
     pub command: String,
-    #[serde(default)]
     pub created: Timestamp,
     /// The labels and environment variables selected by the log options.
     pub attributes: BTreeMap<String, String>,

@@ -44,10 +44,8 @@ pub struct RequestSample {
     /// Whether a plain `GET` has failed, which has neither a query nor a body to provoke an error.
     pub has_plain_failure: bool,
     /// The part of `served` that are plain requests for the start page of a route.
-    #[serde(default)]
     pub start_page_served: u64,
     /// The same for `failed`.
-    #[serde(default)]
     pub start_page_failed: u64,
 }
 

@@ -178,12 +178,7 @@ fn up(
     let lacks_data = matches!(preview.data, PreviewData::Failed(_) | PreviewData::Wanted(_)) && !is_preparing;
     let is_empty = existing.is_none() || lacks_data;
     let grant = match &request.data_from {
-        Some(source) if is_empty => {
-            tables
-                .require_version(skep_model::ClusterVersion::OPERATIONS, "a preview with data")
-                .map_err(ControlError::invalid)?;
-            Some(find_grant(tables, original, settings, source)?)
-        }
+        Some(source) if is_empty => Some(find_grant(tables, original, settings, source)?),
         Some(_) if preview.data == PreviewData::Own => {
             return Err(conflict("already has its own data: remove it first with 'skep preview down'"));
         }

@@ -51,10 +51,6 @@ pub enum VolumeCommand {
         /// Whether to delete the copies instead.
         now: bool,
     },
-    /// Only sent by a manager of cluster version 1.
-    Cancel {
-        batch: OperationId,
-    },
     /// An empty key means the key of the present target, or a new one if there is none.
     SetTarget {
         location: Location,
@@ -179,9 +175,6 @@ pub(crate) fn execute(
         VolumeCommand::Rename { volume, new_name } => {
             super::rename::execute(&mut draft, &volume, &new_name)?;
             return Ok((draft.transaction(), Outcome::Done));
-        }
-        VolumeCommand::Cancel { .. } => {
-            return Err(ControlError::invalid("upgrade this manager, and use 'skep operation cancel'"));
         }
         VolumeCommand::Move { volume, from, to, rate } => {
             let from = from.map_or_else(|| home(find(tables, &volume)?), Ok)?;

@@ -132,14 +132,6 @@ fn check_same_key_has_same_subject(old: &IssuerInfo, new: &IssuerInfo) -> Result
     ))
 }
 
-/// Sets the key for sealed values, unless the cluster has one.
-pub(crate) fn add_sealing_key(tables: &Tables, tx: &mut Transaction, sealing_key: SecretBytes) -> Outcome {
-    if let Some(cluster) = tables.cluster().filter(|cluster| cluster.sealing_key.is_empty()) {
-        tx.update(Cluster { sealing_key, ..Cluster::clone(cluster) });
-    }
-    Outcome::Done
-}
-
 /// Replaces the key for sealed values. Fails during a rotation, because values may still need the oldest key.
 pub(crate) fn rotate_sealing_key(
     tables: &Tables,
@@ -155,7 +147,7 @@ pub(crate) fn rotate_sealing_key(
             "the last rotation is not finished: seal your values again, and run 'skep secret rotate-key --finish'",
         ));
     }
-    let previous_sealing_key = Some(cluster.sealing_key.clone()).filter(|key| !key.is_empty());
+    let previous_sealing_key = Some(cluster.sealing_key.clone());
     tx.update(Cluster { sealing_key, previous_sealing_key, ..Cluster::clone(cluster) });
     Ok(Outcome::Done)
 }

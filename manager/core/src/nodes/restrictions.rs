@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use skep_model::condition::{Condition, ConditionKind, Restrictions};
 use skep_model::node::NodeStatus;
-use skep_model::{ClusterVersion, Node, NodeState, Task, TaskId, TaskState, Timestamp, VolumeOperation};
+use skep_model::{Node, NodeState, Task, TaskId, TaskState, Timestamp, VolumeOperation};
 use skep_tables::{Key, Tables, Transaction};
 
 use crate::managed_volumes::rescue::{self, Rescue};
@@ -39,10 +39,6 @@ enum Volumes {
 #[must_use]
 pub fn plan(tables: &Tables, now: Timestamp) -> Transaction {
     let mut transaction = Transaction::new(now);
-    if tables.cluster().is_some_and(|cluster| cluster.version < ClusterVersion::CONDITIONS) {
-        return transaction;
-    }
-
     let is_widespread = most_have_faults(tables, now);
     for node in tables.nodes.find(Key::Impaired) {
         let mut restrictions = decide(tables, node, is_widespread, Volumes::Leave, now);

@@ -74,12 +74,9 @@ fn result(tables: &Tables, header: &Operation) -> OperationResult {
 }
 
 fn write(tables: &Tables, tx: &mut Transaction, header: Operation) {
-    // Until the last node is upgraded, operations have their claims, but no authors and no history.
-    let is_supported =
-        tables.cluster().is_some_and(|cluster| cluster.version >= ObjectKey::Operation(header.id).since());
     match tables.operations.get(header.id) {
         Some(stored) if **stored != header => tx.update(header),
-        None if is_supported && !volumes::is_periodic(tables, header.id) => tx.create(header),
+        None if !volumes::is_periodic(tables, header.id) => tx.create(header),
         Some(_) | None => {}
     }
 }

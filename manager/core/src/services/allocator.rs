@@ -244,10 +244,6 @@ pub(crate) fn ports(
     if requested.is_empty() {
         return Ok(Vec::new());
     }
-    if requested.iter().any(|port| !port.allow.is_empty()) {
-        let needed = skep_model::ClusterVersion::ALLOWED_CLIENTS;
-        tables.require_version(needed, "a port with allowed clients").map_err(ControlError::invalid)?;
-    }
     let others = || tables.services.find(Key::Ports).filter(|other| other.id != service);
     let mut taken: BTreeSet<(Protocol, u16)> = BTreeSet::new();
     let fixed =

@@ -57,7 +57,7 @@ pub(crate) fn closed_port(
     novelty: Novelty,
     now: Timestamp,
 ) -> Option<ClosedPort> {
-    let sign = start_sign(task).filter(|_| task.is_ready())?;
+    let sign = task.status.start_sign.filter(|_| task.is_ready())?;
     let has_check = sign == StartSign::HealthCheck || task.spec.ready.is_some();
     if novelty == Novelty::Spec {
         // A health check says nothing about the port in a route. Read the spec: the task gets new routes a moment later.
@@ -90,13 +90,8 @@ pub(crate) fn closed_port(
 
 /// Returns a route's port if the running task does not listen on it.
 pub(crate) fn closed_route_port(task: &Task) -> Option<u16> {
-    start_sign(task)?;
+    task.status.start_sign?;
     route_ports(task).find(|&port| is_closed(task, port))
-}
-
-/// Returns `None` if the node does not watch the task's ports. A task from before an upgrade only has the ports.
-fn start_sign(task: &Task) -> Option<StartSign> {
-    task.status.start_sign.or_else(|| task.status.listening_ports.first().map(|_| StartSign::Process))
 }
 
 fn route_ports(task: &Task) -> impl Iterator<Item = u16> {

@@ -337,8 +337,6 @@ pub(super) fn peer(node: &Node) -> Option<Peer> {
         endpoint: SocketAddr::new(addr, path.port).to_string(),
         addresses: addresses.into_iter().collect(),
         control_port: control.map(|control| control.port()),
-        // Older nodes stop using AES-GCM when they receive this value.
-        encryption: skep_model::cluster::OverlayEncryption::WireGuard,
         node_key: node.trust.key,
         is_down: node.status.state == NodeState::Down,
     })

@@ -17,7 +17,7 @@ use super::super::frame::{
 };
 use super::super::message::{DataPathState, PeerConfig, PeerIndex};
 use super::*;
-use crate::path::control::tests::message_of_older_node;
+use crate::path::control::tests::message_of_kind;
 use crate::path::peers::ENCRYPTION_OVERHEAD;
 
 const OWN_KEY: [u8; 32] = [7; 32];
@@ -218,13 +218,13 @@ fn message_is_only_accepted_once_and_unmodified() {
 }
 
 #[test]
-fn older_node_that_offers_an_aes_gcm_key_keeps_its_wireguard_tunnel() {
+fn control_message_of_an_unknown_type_is_ignored() {
     let node = DataPathFixture::new();
-    let offer = message_of_older_node(1);
-    assert!(node.decrypt(&[offer], encrypted).is_empty());
+    let unknown = message_of_kind(9);
+    assert!(node.decrypt(&[unknown], encrypted).is_empty());
     let status = node.queue.tunnels.peers().reports().remove(0);
-    assert_eq!(status.received_bytes, 58, "the offer was decrypted");
-    assert_eq!(status.endpoint, PEER_ENDPOINT, "the peer does not listen on the source port of an offer");
+    assert_eq!(status.received_bytes, 58, "the message was decrypted");
+    assert_eq!(status.endpoint, PEER_ENDPOINT);
     assert_eq!(node.queue.tunnels.drops.refused.load(Ordering::Relaxed), 0);
     assert_eq!(node.decrypt(&[packet_of_task()], encrypted).len(), 1);
 }

@@ -25,7 +25,7 @@ pub struct BackedUpCluster {
 }
 
 impl BackedUpCluster {
-    /// Returns the cluster's ID as text. It is empty if the backups name no cluster.
+    /// Returns the cluster's ID as text.
     #[must_use]
     pub fn id(&self) -> String {
         self.history.cluster.map(|id| id.to_string()).unwrap_or_default()
@@ -45,10 +45,8 @@ impl BackedUpCluster {
     }
 
     fn replaces(&self, other: &Self) -> bool {
-        match other.history.cluster {
-            Some(id) => self.history.ancestors.get(&id).is_some_and(|&last| other.last_backup <= last),
-            None => self.history.cluster.is_some(),
-        }
+        let inherited_until = other.history.cluster.and_then(|id| self.history.ancestors.get(&id));
+        inherited_until.is_some_and(|&last| other.last_backup <= last)
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use skep_model::condition::ConditionKind;
 use skep_model::reboot::{NodeReboot, RebootOptions, RebootPhase};
-use skep_model::{ClusterVersion, Extensible, Node, NodeId, NodeState, OperationId, Service, Timestamp};
+use skep_model::{Extensible, Node, NodeId, NodeState, OperationId, Service, Timestamp};
 use skep_tables::{Tables, Transaction};
 
 use super::{current, in_phase, series};
@@ -181,8 +181,6 @@ fn check_upgrade<'a>(
     quorum: &Quorum,
     binaries: &BTreeMap<NodeId, String>,
 ) -> Result<Vec<&'a Node>, ControlError> {
-    // A leader of an earlier version would take the series for reboots.
-    tables.require_version(ClusterVersion::OPERATIONS, "an upgrade by the leader").map_err(ControlError::invalid)?;
     require_no_series(tables)?;
     if binaries.len() > NODES_MAX {
         return Err(ControlError::invalid(format!(

@@ -95,10 +95,6 @@ pub(super) fn attach(
     change: &mut TaskChange,
     addresses: &mut AddressAllocator<'_>,
 ) -> Result<(), String> {
-    // An earlier version of Skep gave addresses to waiting tasks.
-    if !change.task.networks.is_empty() {
-        return Ok(());
-    }
     let networks = networks_with_room(cluster, &change.task, addresses).inspect_err(|_| {
         // The tasks before it in this plan have taken the last addresses.
         if cluster.tables.tasks.get(change.task.id).is_none_or(|stored| stored.status.state == TaskState::New) {

@@ -249,8 +249,3 @@ fn nodes_that_are_not_woken_miss_nothing() {
         }
     }
 }
-
-#[test]
-fn older_nodes_are_told_to_use_wireguard() {
-    assert_eq!(peer(&node(1)).unwrap().encryption, skep_model::cluster::OverlayEncryption::WireGuard);
-}
