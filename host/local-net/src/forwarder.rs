@@ -50,14 +50,7 @@ pub(super) struct Forward {
 impl Forward {
     /// Returns whether a client may connect. The host itself may always use its loopback addresses.
     fn admits(&self, client: IpAddr) -> bool {
-        let contains = |&(first, prefix_len): &(IpAddr, u8)| {
-            let equal_bits = match (first, client) {
-                (IpAddr::V4(first), IpAddr::V4(client)) => (first.to_bits() ^ client.to_bits()).leading_zeros(),
-                (IpAddr::V6(first), IpAddr::V6(client)) => (first.to_bits() ^ client.to_bits()).leading_zeros(),
-                (IpAddr::V4(_), IpAddr::V6(_)) | (IpAddr::V6(_), IpAddr::V4(_)) => return false,
-            };
-            equal_bits >= prefix_len.into()
-        };
+        let contains = |&subnet| skep_ip::address_rules::contains(subnet, client);
         self.allowed_clients.is_empty() || client.is_loopback() || self.allowed_clients.iter().any(contains)
     }
 }

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use ipnet::IpNet;
+
 /// The addresses of metadata services, which give out the credentials of a cloud's machine. Each entry has the first
 /// address and the prefix length of a subnet.
 pub const METADATA: [(IpAddr, u8); 5] = [
@@ -103,12 +105,7 @@ impl AddressRules {
 /// Returns whether the subnet with this address and prefix length contains `address`.
 #[must_use]
 pub fn contains((base, prefix_len): (IpAddr, u8), address: IpAddr) -> bool {
-    let (differences, bits) = match (base, address) {
-        (IpAddr::V4(base), IpAddr::V4(address)) => (u128::from(base.to_bits() ^ address.to_bits()), 32_u32),
-        (IpAddr::V6(base), IpAddr::V6(address)) => (base.to_bits() ^ address.to_bits(), 128),
-        (IpAddr::V4(_), IpAddr::V6(_)) | (IpAddr::V6(_), IpAddr::V4(_)) => return false,
-    };
-    differences.checked_shr(bits.saturating_sub(prefix_len.into())).unwrap_or(0) == 0
+    IpNet::new(base, prefix_len).is_ok_and(|subnet| subnet.contains(&address))
 }
 
 #[cfg(test)]

@@ -8,8 +8,9 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
+use ipnet::Ipv6Net;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use skep_encoding::{Decode, Encode};
+use skep_encoding::{Decode, Encode, codec};
 
 use crate::subnet::Subnet;
 
@@ -18,19 +19,16 @@ use crate::subnet::Subnet;
 #[error("invalid IPv6 subnet {0:?}: use a value such as fd00:1::/64")]
 pub struct ParseSubnetV6Error(pub String);
 
-/// An IPv6 subnet. The bits of `base` after the prefix are zero.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
-pub struct SubnetV6 {
-    base: Ipv6Addr,
-    prefix_len: u8,
-}
+/// An IPv6 subnet. Unlike in a plain [`Ipv6Net`], the bits after the prefix are always zero.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct SubnetV6(Ipv6Net);
 
 impl SubnetV6 {
     /// Returns the subnet with this prefix length that contains `addr`, or `None` if the length is
     /// over 128.
     #[must_use]
     pub fn new(addr: Ipv6Addr, prefix_len: u8) -> Option<Self> {
-        (prefix_len <= 128).then(|| Self { base: Ipv6Addr::from(u128::from(addr) & mask(prefix_len)), prefix_len })
+        Ipv6Net::new(addr, prefix_len).ok().map(|net| Self(net.trunc()))
     }
 
     /// Generates a random unique local /64 subnet (RFC 4193).
@@ -38,47 +36,56 @@ impl SubnetV6 {
     pub fn unique_local() -> Self {
         const PREFIX_LEN: u8 = 64;
         let chosen = u128::from(rand::random::<u64>() & ((1 << 56) - 1));
-        Self { base: Ipv6Addr::from((0xfd << 56 | chosen) << 64), prefix_len: PREFIX_LEN }
+        Self(Ipv6Net::new_assert(Ipv6Addr::from((0xfd << 56 | chosen) << 64), PREFIX_LEN))
     }
 
     #[must_use]
     pub const fn base(self) -> Ipv6Addr {
-        self.base
+        self.0.addr()
     }
 
     #[must_use]
     pub const fn prefix_len(self) -> u8 {
-        self.prefix_len
+        self.0.prefix_len()
     }
 
     /// Returns the address at `offset` from the first one, or `None` if it is outside the subnet.
     #[must_use]
     pub fn nth(self, offset: u128) -> Option<Ipv6Addr> {
-        u128::from(self.base).checked_add(offset).map(Ipv6Addr::from).filter(|&addr| self.contains(addr))
+        u128::from(self.base()).checked_add(offset).map(Ipv6Addr::from).filter(|&addr| self.contains(addr))
     }
 
     #[must_use]
     pub fn contains(self, addr: Ipv6Addr) -> bool {
-        u128::from(addr) & mask(self.prefix_len) == u128::from(self.base)
+        self.0.contains(&addr)
     }
 
     #[must_use]
     pub fn overlaps(self, other: Self) -> bool {
-        self.contains(other.base) || other.contains(self.base)
+        self.0.contains(&other.0) || other.0.contains(&self.0)
     }
 
     fn offset(self, addr: Ipv6Addr) -> u128 {
-        u128::from(addr) - u128::from(self.base)
+        u128::from(addr) - u128::from(self.base())
     }
 }
 
-const fn mask(prefix_len: u8) -> u128 {
-    if prefix_len == 0 { 0 } else { u128::MAX << (128 - prefix_len) }
+impl Encode for SubnetV6 {
+    fn encode<E: codec::Encoder>(&self, encoder: &mut E) -> Result<(), codec::EncodeError> {
+        (self.base(), self.prefix_len()).encode(encoder)
+    }
+}
+
+impl<C> Decode<C> for SubnetV6 {
+    fn decode<D: codec::Decoder<Context = C>>(decoder: &mut D) -> Result<Self, codec::DecodeError> {
+        let (base, prefix_len) = Decode::decode(decoder)?;
+        Self::new(base, prefix_len).ok_or(codec::DecodeError::Other("the prefix of a subnet is too long"))
+    }
 }
 
 impl fmt::Display for SubnetV6 {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.base, self.prefix_len)
+        write!(f, "{}", self.0)
     }
 }
 
@@ -119,12 +126,12 @@ impl OverlayIpv6 {
     /// Returns an error if the IPv6 subnet has fewer addresses than `v4`, or if the gateway is
     /// outside the subnet or has an address that a task could get.
     pub fn new(subnet: SubnetV6, gateway: Option<Ipv6Addr>, v4: Subnet, gateway_v4: Ipv4Addr) -> Result<Self, String> {
-        if 128 - subnet.prefix_len < 32 - v4.prefix_len() {
+        if 128 - subnet.prefix_len() < 32 - v4.prefix_len() {
             return Err(format!("subnet {subnet} has fewer addresses than {v4}: choose a larger one"));
         }
         let derived = address(subnet, v4, gateway_v4);
         let gateway = gateway.unwrap_or(derived);
-        if !subnet.contains(gateway) || gateway == subnet.base {
+        if !subnet.contains(gateway) || gateway == subnet.base() {
             return Err(format!("gateway {gateway} is not a host address in subnet {subnet}"));
         }
         if gateway != derived && subnet.offset(gateway) < u128::from(v4.len()) {
@@ -151,7 +158,7 @@ impl OverlayIpv6 {
 }
 
 fn address(subnet: SubnetV6, v4: Subnet, host: Ipv4Addr) -> Ipv6Addr {
-    Ipv6Addr::from(u128::from(subnet.base) + u128::from(v4.offset(host)))
+    Ipv6Addr::from(u128::from(subnet.base()) + u128::from(v4.offset(host)))
 }
 
 /// An IPv4 or IPv6 subnet.
@@ -190,7 +197,7 @@ impl IpSubnet {
     fn ends(self) -> (u128, u128) {
         match self {
             Self::V4(subnet) => (number(subnet.base().into()), number(subnet.last().into())),
-            Self::V6(subnet) => (u128::from(subnet.base), u128::from(subnet.base) | !mask(subnet.prefix_len)),
+            Self::V6(subnet) => (subnet.base().into(), subnet.0.broadcast().into()),
         }
     }
 }

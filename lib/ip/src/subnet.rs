@@ -4,43 +4,41 @@ use std::fmt;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
+use ipnet::Ipv4Net;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use skep_encoding::{Decode, Encode};
+use skep_encoding::{Decode, Encode, codec};
 
 /// The error for text that is not an IPv4 subnet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid IPv4 subnet {0:?}: use a value such as 10.0.1.0/24")]
 pub struct ParseSubnetError(pub String);
 
-/// An IPv4 subnet. The bits of `base` after the prefix are zero.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
-pub struct Subnet {
-    base: Ipv4Addr,
-    prefix_len: u8,
-}
+/// An IPv4 subnet. Unlike in a plain [`Ipv4Net`], the bits after the prefix are always zero.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Subnet(Ipv4Net);
 
 impl Subnet {
     /// Returns the subnet with this prefix length that contains `addr`, or `None` if the length is
     /// over 32.
     #[must_use]
     pub fn new(addr: Ipv4Addr, prefix_len: u8) -> Option<Self> {
-        (prefix_len <= 32).then(|| Self { base: Ipv4Addr::from(u32::from(addr) & mask(prefix_len)), prefix_len })
+        Ipv4Net::new(addr, prefix_len).ok().map(|net| Self(net.trunc()))
     }
 
     #[must_use]
     pub const fn base(self) -> Ipv4Addr {
-        self.base
+        self.0.addr()
     }
 
     #[must_use]
     pub const fn prefix_len(self) -> u8 {
-        self.prefix_len
+        self.0.prefix_len()
     }
 
     /// Returns the number of addresses, including the first and the last one.
     #[must_use]
     pub const fn len(self) -> u64 {
-        1 << (32 - self.prefix_len)
+        1 << (32 - self.prefix_len())
     }
 
     /// Always returns false, as each subnet has at least one address.
@@ -51,33 +49,30 @@ impl Subnet {
 
     #[must_use]
     pub fn last(self) -> Ipv4Addr {
-        Ipv4Addr::from(u32::from(self.base) | !mask(self.prefix_len))
+        self.0.broadcast()
     }
 
     /// Returns the address at `offset` from the first one, or `None` if it is outside the subnet.
     #[must_use]
     pub fn nth(self, offset: u64) -> Option<Ipv4Addr> {
         let offset = u32::try_from(offset).ok().filter(|&offset| u64::from(offset) < self.len())?;
-        Some(Ipv4Addr::from(u32::from(self.base) + offset))
+        Some(Ipv4Addr::from(u32::from(self.base()) + offset))
     }
 
     #[must_use]
     pub fn contains(self, addr: Ipv4Addr) -> bool {
-        u32::from(addr) & mask(self.prefix_len) == u32::from(self.base)
+        self.0.contains(&addr)
     }
 
     #[must_use]
     pub fn overlaps(self, other: Self) -> bool {
-        self.contains(other.base) || other.contains(self.base)
+        self.0.contains(&other.0) || other.0.contains(&self.0)
     }
 
     /// Returns the subnets of this one with the given prefix length, in order. There are none if
     /// they would be larger than this subnet.
     pub fn parts(self, prefix_len: u8) -> impl Iterator<Item = Self> {
-        let count =
-            if prefix_len < self.prefix_len || prefix_len > 32 { 0 } else { 1u64 << (prefix_len - self.prefix_len) };
-        let step = 1u64 << (32 - prefix_len.min(32));
-        (0..count).filter_map(move |number| Some(Self { base: self.nth(number * step)?, prefix_len }))
+        self.0.subnets(prefix_len).into_iter().flatten().map(Self)
     }
 
     /// Returns the next host address for which `taken` returns false.
@@ -95,17 +90,26 @@ impl Subnet {
     /// Returns the distance of `addr` from the first address.
     #[must_use]
     pub fn offset(self, addr: Ipv4Addr) -> u64 {
-        u64::from(u32::from(addr).saturating_sub(u32::from(self.base)))
+        u64::from(u32::from(addr).saturating_sub(u32::from(self.base())))
     }
 }
 
-const fn mask(prefix_len: u8) -> u32 {
-    if prefix_len == 0 { 0 } else { u32::MAX << (32 - prefix_len) }
+impl Encode for Subnet {
+    fn encode<E: codec::Encoder>(&self, encoder: &mut E) -> Result<(), codec::EncodeError> {
+        (self.base(), self.prefix_len()).encode(encoder)
+    }
+}
+
+impl<C> Decode<C> for Subnet {
+    fn decode<D: codec::Decoder<Context = C>>(decoder: &mut D) -> Result<Self, codec::DecodeError> {
+        let (base, prefix_len) = Decode::decode(decoder)?;
+        Self::new(base, prefix_len).ok_or(codec::DecodeError::Other("the prefix of a subnet is too long"))
+    }
 }
 
 impl fmt::Display for Subnet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.base, self.prefix_len)
+        write!(f, "{}", self.0)
     }
 }
 
@@ -149,9 +153,18 @@ mod tests {
     }
 
     #[test]
+    fn subnets_are_encoded_as_address_and_prefix_length() {
+        let bytes = skep_encoding::encode(&subnet("10.0.1.0/24"));
+        assert_eq!(bytes[1..], [10, 0, 1, 0, 24]);
+        assert_eq!(skep_encoding::decode::<Subnet>(&bytes).unwrap(), subnet("10.0.1.0/24"));
+        assert!(skep_encoding::decode::<Subnet>(&[bytes[0], 10, 0, 1, 0, 33]).is_err());
+    }
+
+    #[test]
     fn parts_cover_a_pool_and_do_not_overlap() {
         let parts: Vec<_> = subnet("10.0.0.0/22").parts(24).map(|part| part.to_string()).collect();
         assert_eq!(parts, ["10.0.0.0/24", "10.0.1.0/24", "10.0.2.0/24", "10.0.3.0/24"]);
+        assert_eq!(subnet("255.255.255.252/30").parts(32).count(), 4);
         assert_eq!(subnet("10.0.0.0/24").parts(16).count(), 0);
         assert!(subnet("10.0.0.0/16").overlaps(subnet("10.0.3.0/24")));
         assert!(!subnet("10.0.2.0/24").overlaps(subnet("10.0.3.0/24")));

@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
 
@@ -19,11 +20,7 @@ impl AddressRange {
     /// Returns the first address and the length of the prefix.
     #[must_use]
     pub fn subnet(&self) -> (IpAddr, u8) {
-        let len = u32::from(self.prefix_len);
-        let first = match self.base {
-            IpAddr::V4(base) => IpAddr::V4((base.to_bits() & !u32::MAX.checked_shr(len).unwrap_or(0)).into()),
-            IpAddr::V6(base) => IpAddr::V6((base.to_bits() & !u128::MAX.checked_shr(len).unwrap_or(0)).into()),
-        };
+        let first = IpNet::new(self.base, self.prefix_len).map_or(self.base, |subnet| subnet.network());
         (first, self.prefix_len)
     }
 

@@ -2,6 +2,7 @@
 
 use std::str::FromStr;
 
+use crate::address_range::AddressRange;
 use crate::node::Node;
 use crate::spec_error::ParseConstraintError;
 
@@ -63,7 +64,7 @@ impl FromStr for Constraint {
         }
         let parsed = Key::parse(key)
             .ok_or_else(|| ParseConstraintError::UnknownKey { text: text.to_owned(), key: key.to_owned() })?;
-        if parsed == Key::Ip && network(value).is_none() {
+        if parsed == Key::Ip && value.parse::<AddressRange>().is_err() {
             return Err(ParseConstraintError::NotAnAddress { text: text.to_owned(), value: value.to_owned() });
         }
         Ok(Self { key: parsed, equal, value: value.to_owned() })
@@ -105,23 +106,10 @@ impl Constraint {
     }
 }
 
-fn network(text: &str) -> Option<(std::net::IpAddr, u32)> {
-    let (addr, prefix) = text.split_once('/').map_or((text, None), |(addr, prefix)| (addr, Some(prefix)));
-    let addr: std::net::IpAddr = addr.parse().ok()?;
-    let bits = if addr.is_ipv4() { 32 } else { 128 };
-    let prefix = prefix.map_or(Some(bits), |prefix| prefix.parse().ok().filter(|&p| p <= bits))?;
-    Some((addr, prefix))
-}
-
+/// Returns whether the address `actual` is `wanted`, or is in the subnet `wanted`.
 fn in_network(actual: &str, wanted: &str) -> bool {
-    use std::net::IpAddr;
-    let (Ok(actual), Some((base, prefix))) = (actual.parse::<IpAddr>(), network(wanted)) else { return false };
-    let differ = match (actual, base) {
-        (IpAddr::V4(a), IpAddr::V4(b)) => u128::from(u32::from(a) ^ u32::from(b)) << 96,
-        (IpAddr::V6(a), IpAddr::V6(b)) => u128::from(a) ^ u128::from(b),
-        (IpAddr::V4(_), IpAddr::V6(_)) | (IpAddr::V6(_), IpAddr::V4(_)) => return false,
-    };
-    prefix == 0 || differ >> (128 - prefix) == 0
+    let (Ok(address), Ok(range)) = (actual.parse(), wanted.parse::<AddressRange>()) else { return false };
+    skep_ip::address_rules::contains(range.subnet(), address)
 }
 
 #[cfg(test)]
