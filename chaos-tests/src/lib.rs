@@ -40,7 +40,7 @@ pub use name_server::NameServer;
 pub use repository::repository;
 pub use requirements::{can_create_hosts, has_docker};
 pub use security_fixture::{SECRET, SecurityFixture};
-pub use skep_test_requirements::{has_program, is_root, is_soak, skip};
+pub use skep_test_support::{has_program, is_root, is_soak, skip};
 pub use ssh::serve_ssh;
 pub use terminal::Terminal;
 pub use test_cluster::{TestCluster, program};

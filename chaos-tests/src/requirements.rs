@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::sync::LazyLock;
 
-use skep_test_requirements::{has_program, is_root, skip};
+use skep_test_support::{has_program, is_root, skip};
 
 use crate::repository;
 

@@ -14,7 +14,7 @@ static POLLS_QUICKLY: AtomicBool = AtomicBool::new(false);
 /// Returns `promised` in `make soak`, which has the machine to itself. Other runs share it, and only get [`LIMIT`].
 #[must_use]
 pub fn time_limit(promised: Duration) -> Duration {
-    if skep_test_requirements::is_soak() { promised } else { promised.max(LIMIT) }
+    if skep_test_support::is_soak() { promised } else { promised.max(LIMIT) }
 }
 
 /// Makes all waits of this process check every 20 ms, for benchmarks that measure how long they take.

@@ -10,7 +10,7 @@ use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
-use skep_insecure_tls::AcceptAnyServerCert;
+use skep_tls::AcceptAnyServerCert;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::process::Command;
@@ -225,7 +225,7 @@ mod tests {
 
     #[test]
     fn ssh_forwards_nothing_whatever_its_configuration_says() {
-        if !skep_test_requirements::has_program("ssh") {
+        if !skep_test_support::has_program("ssh") {
             return;
         }
         let config = tempfile::NamedTempFile::new().unwrap();

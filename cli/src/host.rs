@@ -70,7 +70,7 @@ pub(crate) fn enter_sandbox(mut args: Vec<OsString>) -> anyhow::Result<Vec<OsStr
         return Ok(args);
     }
     let host = skep_engine::host_name();
-    let sandbox: skep_sandbox::Sandbox = serde_json::from_slice(sandbox.as_encoded_bytes())?;
+    let sandbox: skep_process::sandbox::Sandbox = serde_json::from_slice(sandbox.as_encoded_bytes())?;
     sandbox.enter()?;
     if program == "skep" {
         return Ok(args.split_off(3));
@@ -97,7 +97,7 @@ pub(crate) fn run_helper(args: &[OsString]) -> Option<ExitCode> {
     }
     if matches!(text(1)?, "datapath" | "forward" | "proxy" | "shim-watch") {
         // The daemon has already warned if this is not allowed.
-        drop(skep_helper_process::keep_code_in_memory());
+        drop(skep_process::helper::keep_code_in_memory());
     }
     let code = match text(1)? {
         "shim" => skep_engine::shim_main(path(2)?),
@@ -109,7 +109,7 @@ pub(crate) fn run_helper(args: &[OsString]) -> Option<ExitCode> {
         "backup-helper" => skep_backup::helper_main(),
         "forward" => skep_local_net::forward_main(path(2)?),
         "freeze" => skep_engine::freeze_main(number(2)?, args.get(3..)?),
-        "hold-namespace" => skep_helper_process::hold_namespace_main(path(2)),
+        "hold-namespace" => skep_process::helper::hold_namespace_main(path(2)),
         "datapath" => skep_overlay_net::data_path_main(path(2)?),
         "proxy" => skep_proxy::proxy_main(path(2)?, path(3)?),
         _ => return None,
@@ -140,7 +140,7 @@ fn run_daemon(mut args: skep_config::DaemonArgs, host: Option<String>) -> anyhow
     // A short scheduler time slice keeps the daemon responsive while containers use all CPUs.
     // Ignore errors, because this is only an optimization.
     drop(skep_engine::set_short_time_slice());
-    if let Err(error) = skep_helper_process::keep_code_in_memory() {
+    if let Err(error) = skep_process::helper::keep_code_in_memory() {
         tracing::warn!(
             error = skep_model::with_causes(&error),
             "cannot lock the daemon's code: it may stall when the memory is short"

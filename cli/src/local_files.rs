@@ -108,7 +108,7 @@ pub(crate) fn owner(metadata: &Metadata) -> (u32, u32) {
 /// Returns whether a file belongs to a checkout that the cluster has made for this process.
 #[cfg(feature = "daemon")]
 pub(crate) fn is_of_checkout(metadata: &Metadata) -> bool {
-    metadata.uid() == skep_sandbox::ID && nix::unistd::geteuid().as_raw() == skep_sandbox::ID
+    metadata.uid() == skep_process::sandbox::ID && nix::unistd::geteuid().as_raw() == skep_process::sandbox::ID
 }
 
 #[cfg(not(feature = "daemon"))]

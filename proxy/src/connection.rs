@@ -11,7 +11,7 @@ use http::Version;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use hyper_util::server::conn::auto;
-use skep_tls_acceptor::TlsAcceptor;
+use skep_tls::TlsAcceptor;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::server::TlsStream;

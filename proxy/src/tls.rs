@@ -13,8 +13,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, NoServerSessionStorage, ProducesTickets, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, NamedGroup, ServerConfig};
-use skep_insecure_tls::AcceptAnyServerCert;
-use skep_tls_acceptor::TlsAcceptor;
+use skep_tls::{AcceptAnyServerCert, TlsAcceptor};
 use tokio_rustls::TlsConnector;
 
 pub(crate) fn provider() -> CryptoProvider {

@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use skep_linearizability::{Event, Operation};
 use skep_manager::Manager;
 use skep_manager_core::control::Command;
 use skep_manager_core::outcome::{ControlError, ControlErrorKind};
 use skep_model::user::Principal;
 use skep_model::{Config, ConfigSpec, SecretBytes};
 use skep_raft_store::Tables;
+use skep_test_support::linearizability::{Event, Operation};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -46,7 +46,8 @@ pub(crate) struct History(BTreeMap<usize, Vec<Event>>);
 impl History {
     pub(crate) fn check(&self) -> Result<(), String> {
         for (register, events) in &self.0 {
-            skep_linearizability::check(events).map_err(|error| format!("register {register}: {error}"))?;
+            skep_test_support::linearizability::check(events)
+                .map_err(|error| format!("register {register}: {error}"))?;
         }
         Ok(())
     }

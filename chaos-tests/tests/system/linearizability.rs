@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use skep_chaos_tests::{ApiClient, Host, LIMIT, TestCluster, require_root, wait_for, wait_until};
-use skep_linearizability::{Event, Operation};
+use skep_test_support::linearizability::{Event, Operation};
 
 use crate::agreement::agreements;
 
@@ -203,7 +203,7 @@ impl<'a> Run<'a> {
         let mut all = Vec::new();
         for (register, history) in self.histories.iter().enumerate() {
             let events = history.lock().unwrap();
-            if let Err(error) = skep_linearizability::check(&events) {
+            if let Err(error) = skep_test_support::linearizability::check(&events) {
                 panic!("register {register} is not linearizable: {error}");
             }
             all.extend(events.iter().copied());

@@ -191,7 +191,7 @@ mod tests {
 
     #[test]
     fn fifo_in_a_context_does_not_block_the_build() {
-        if !skep_test_requirements::is_root() {
+        if !skep_test_support::is_root() {
             return;
         }
         let dir = root();
@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn copies_keep_capabilities_and_hard_links() {
-        if !skep_test_requirements::is_root() {
+        if !skep_test_support::is_root() {
             return;
         }
         const CAPABILITY: [u8; 20] = [1, 0, 0, 2, 0, 0x20, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
@@ -246,7 +246,7 @@ mod tests {
 
     #[test]
     fn targets_are_resolved_like_in_docker() {
-        if !skep_test_requirements::is_root() {
+        if !skep_test_support::is_root() {
             return;
         }
         check(&["f"], "/new", "new");
@@ -263,7 +263,7 @@ mod tests {
 
     #[test]
     fn chmod_and_chown_apply_to_copied_files_and_to_new_parents() {
-        if !skep_test_requirements::is_root() {
+        if !skep_test_support::is_root() {
             return;
         }
         let dir = root();
@@ -345,7 +345,7 @@ mod tests {
 
     #[test]
     fn symbolic_links_in_the_image_do_not_lead_out_of_the_root() {
-        if !skep_test_requirements::is_root() {
+        if !skep_test_support::is_root() {
             return;
         }
         let dir = root();

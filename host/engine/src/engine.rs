@@ -56,10 +56,10 @@ pub use layers::{ImageFiles, MountedLayers};
 pub use links::parse_link;
 pub use network_spec::LocalNetworkSpec;
 pub use networks::{NetworkRef, Networks};
-use skep_helper_process::HelperProgram;
 use skep_images::builtin;
 use skep_images::store::ImageStore;
 use skep_model::{Timestamp, with_causes};
+use skep_process::helper::HelperProgram;
 use tokio_util::task::TaskTracker;
 pub use volumes::{CopyInventory, VolumeCopies, Volumes};
 

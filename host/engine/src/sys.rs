@@ -464,8 +464,8 @@ mod tests {
 
     #[test]
     fn locked_code_is_released_too() {
-        if skep_test_requirements::is_root() {
-            skep_helper_process::keep_code_in_memory().unwrap();
+        if skep_test_support::is_root() {
+            skep_process::helper::keep_code_in_memory().unwrap();
             release_code_pages().unwrap();
         }
     }

@@ -301,7 +301,7 @@ mod tests {
         fs::write(others.join("file"), "kept").unwrap();
         let point = data.join("volumes/one");
         if mount(Some(&others), &point, None::<&str>, MsFlags::MS_BIND, None::<&str>).is_err() {
-            return skep_test_requirements::skip("this process may not mount");
+            return skep_test_support::skip("this process may not mount");
         }
         let refused = delete_tree(&data).unwrap_err().to_string();
         unmount(&point).unwrap();

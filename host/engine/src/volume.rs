@@ -437,7 +437,7 @@ mod tests {
 
     #[test]
     fn volume_is_created_once_and_keeps_its_options() {
-        if !skep_test_requirements::is_root() {
+        if !skep_test_support::is_root() {
             return;
         }
         let dir = tempfile::tempdir().unwrap();

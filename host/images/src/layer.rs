@@ -225,7 +225,7 @@ mod tests {
 
     #[test]
     fn archive_stays_valid_if_files_are_shorter_than_expected() {
-        if !skep_test_requirements::is_root() {
+        if !skep_test_support::is_root() {
             return;
         }
         // Files in sysfs report a size of one memory page, but contain only a few bytes.
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn packed_layer_unpacks_to_the_same_files() {
-        if !skep_test_requirements::is_root() {
+        if !skep_test_support::is_root() {
             return;
         }
         let top = tempfile::tempdir().unwrap();

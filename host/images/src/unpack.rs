@@ -404,7 +404,7 @@ mod tests {
 
     #[test]
     fn hard_links_may_name_the_file_by_its_path_in_the_container() {
-        if !skep_test_requirements::is_root() {
+        if !skep_test_support::is_root() {
             return;
         }
         use tar::EntryType::{Link, Regular};
@@ -419,7 +419,7 @@ mod tests {
 
     #[test]
     fn directories_do_not_change_the_target_of_a_link_to_the_host() {
-        if !skep_test_requirements::is_root() {
+        if !skep_test_support::is_root() {
             return;
         }
         use std::os::unix::fs::PermissionsExt as _;
@@ -481,7 +481,7 @@ mod tests {
 
     #[test]
     fn missing_padding_is_accepted_but_truncated_data_is_not() {
-        if !skep_test_requirements::is_root() {
+        if !skep_test_support::is_root() {
             return;
         }
         let (bytes, _) =
@@ -526,7 +526,7 @@ mod tests {
 
     #[test]
     fn layer_must_match_its_digest() {
-        if !skep_test_requirements::is_root() {
+        if !skep_test_support::is_root() {
             return;
         }
         let dir = tempfile::tempdir().unwrap();
@@ -546,7 +546,7 @@ mod tests {
 
     #[test]
     fn whiteouts_may_have_content() {
-        if !skep_test_requirements::is_root() {
+        if !skep_test_support::is_root() {
             return;
         }
         use std::os::unix::fs::FileTypeExt as _;
@@ -562,7 +562,7 @@ mod tests {
 
     #[test]
     fn global_pax_header_creates_no_file() {
-        if !skep_test_requirements::is_root() {
+        if !skep_test_support::is_root() {
             return;
         }
         let (bytes, _) =

@@ -47,7 +47,6 @@ pub use removal::remove_all;
 pub use repairs::repair_interfaces;
 use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec, RouteMessageBuilder};
 use skep_errors::with_causes;
-use skep_helper_process::{HelperProgram, pin_network};
 use skep_host_net::conntrack::keep_half_closed_connections;
 use skep_host_net::nfnetlink::Batch;
 use skep_host_net::nftables::{Family, delete_table};
@@ -57,6 +56,7 @@ use skep_host_net::{
 };
 use skep_ip::{IpSubnet, SubnetUsage};
 use skep_name_server::NameServers;
+use skep_process::helper::{HelperProgram, pin_network};
 pub use subnets::{AddressPool, HostRoutes, SubnetConflict};
 use tokio::sync::watch;
 

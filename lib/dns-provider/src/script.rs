@@ -15,7 +15,7 @@ pub(crate) struct Script(SecretBytes);
 
 impl Script {
     pub(crate) fn new(script: SecretBytes) -> Result<Self, Error> {
-        skep_script::validate(script.expose()).map_err(|error| Error::Invalid(error.to_string()))?;
+        skep_process::script::validate(script.expose()).map_err(|error| Error::Invalid(error.to_string()))?;
         Ok(Self(script))
     }
 
@@ -53,7 +53,7 @@ impl Script {
 
     /// Returns the lines of the output that are not empty.
     async fn run(&self, args: &[&str]) -> Result<Vec<String>, Error> {
-        let output = skep_script::run(self.0.expose(), args, &[], TIMEOUT).await;
+        let output = skep_process::script::run(self.0.expose(), args, &[], TIMEOUT).await;
         let output = output.map_err(|error| Error::Failed(format!("DNS command \"{}\": {error}", args.join(" "))))?;
         Ok(output.lines().map(str::trim).filter(|line| !line.is_empty()).map(str::to_owned).collect())
     }

@@ -13,7 +13,7 @@ use skep_host_net::nftables::{
 
 /// Runs `work` in a new network namespace. Returns `None` if this process is not root.
 fn in_namespace<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    if !skep_test_requirements::is_root() || !skep_test_requirements::has_program("nft") {
+    if !skep_test_support::is_root() || !skep_test_support::has_program("nft") {
         return None;
     }
     let thread = std::thread::spawn(|| {

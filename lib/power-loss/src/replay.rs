@@ -55,7 +55,7 @@ pub struct Cuts {
 ///
 /// Panics if the recorded test fails, or there are too few cuts. Without `strace`, the check is skipped.
 pub fn check_power_cuts(writer: &str, cuts: Cuts, mut check: impl FnMut(&Path, &[String])) {
-    if !skep_test_requirements::has_program("strace") {
+    if !skep_test_support::has_program("strace") {
         return;
     }
     let variable = |name, default| std::env::var(name).map_or(default, |text| text.parse().expect("it is a number"));

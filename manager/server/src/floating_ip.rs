@@ -59,7 +59,7 @@ pub(crate) async fn run_hooks(store: &Store, rounds: Loop) {
             continue;
         }
         let env: Vec<(&str, &str)> = call.env.iter().map(|(name, value)| (*name, value.as_str())).collect();
-        let ran = rounds.step(skep_script::run(call.script.expose(), &[], &env, HOOK_TIMEOUT)).await;
+        let ran = rounds.step(skep_process::script::run(call.script.expose(), &[], &env, HOOK_TIMEOUT)).await;
         let result = ran.map(drop).map_err(|error| with_causes(&error));
         if let Err(error) = &result {
             tracing::warn!(node = %call.node, error, "the hook of the floating address has failed");

@@ -7,9 +7,9 @@ use rustls::crypto::{ActiveKeyExchange, CryptoProvider, SupportedKxGroup};
 use rustls::pki_types::PrivateKeyDer;
 use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, HandshakeKind, NamedGroup, ServerConfig, SupportedProtocolVersion};
-use skep_insecure_tls::AcceptAnyServerCert;
 use skep_model::SecretBytes;
 use skep_model::route::{HEALTH_PATH, Route};
+use skep_tls::AcceptAnyServerCert;
 use tokio_rustls::TlsAcceptor;
 
 use super::fixture::{ManualTask, TASK_1, TestProxy, check, plain, read_to_end, read_until, soon, start_echo, write};

@@ -13,7 +13,7 @@ use rustls::server::{ServerSessionMemoryCache, WebPkiClientVerifier};
 use rustls::{RootCertStore, ServerConfig};
 use skep_config::ApiTls;
 use skep_manager::transport::AnonymousPeers;
-use skep_tls_acceptor::TlsAcceptor;
+use skep_tls::TlsAcceptor;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio_rustls::server::TlsStream;

@@ -10,7 +10,7 @@ use skep_host_files::removal::remove_tree;
 use skep_http::DaemonState;
 use skep_model::git::{CommitFacts, is_commit};
 use skep_model::{GitSource, SecretBytes};
-use skep_sandbox::HOME;
+use skep_process::sandbox::HOME;
 
 use super::workspace::{self, Workspace};
 

@@ -195,7 +195,7 @@ fn listen(workspace: &Workspace) -> io::Result<UnixListener> {
     // The full path may be too long for a socket.
     let dir = fs::File::open(workspace.path(""))?;
     let listener = UnixListener::bind(format!("/proc/self/fd/{}/api.sock", dir.as_raw_fd()))?;
-    chown(workspace.path("api.sock"), Some(skep_sandbox::ID), None).map(|()| listener)
+    chown(workspace.path("api.sock"), Some(skep_process::sandbox::ID), None).map(|()| listener)
 }
 
 /// Returns the state that follows from the output of the client.

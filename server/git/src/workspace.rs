@@ -13,7 +13,7 @@ use nix::unistd::Pid;
 use skep_host_files::removal::remove_tree;
 use skep_http::DaemonState;
 use skep_model::with_causes;
-use skep_sandbox::{HOME, ID, Sandbox};
+use skep_process::sandbox::{HOME, ID, Sandbox};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::process::{Child, Command};
 use tokio::runtime::Handle;

@@ -151,7 +151,7 @@ pub(crate) async fn update_settings(state: State, caller: Caller, body: JsonBody
     let trusted_proxies: Result<_, String> = request.trusted_proxies.iter().map(|text| text.parse()).collect();
     let keeps_hook = request.floating_ip_hook.is_empty() && request.has_floating_ip_hook;
     if !request.floating_ip_hook.is_empty() {
-        let validated = skep_script::validate(request.floating_ip_hook.expose());
+        let validated = skep_process::script::validate(request.floating_ip_hook.expose());
         validated.map_err(|error| ApiError::bad_request(format!("invalid hook: {error}")))?;
     }
     if let Some(address) = request.floating_ip.filter(|_| request.floating_ip != stored.floating_ip) {

@@ -156,7 +156,7 @@ fn add_awkward_files(volume: &Path) {
 
 #[test]
 fn skep_and_restic_restore_all_kinds_of_files() {
-    if !skep_test_requirements::is_root() || !skep_test_requirements::has_program("restic") {
+    if !skep_test_support::is_root() || !skep_test_support::has_program("restic") {
         return;
     }
     let mut setup = Setup::without_repository();

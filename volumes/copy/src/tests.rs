@@ -18,7 +18,7 @@ use nix::fcntl::{OFlag, openat};
 use nix::sys::stat::{self, SFlag, mkdirat, mknod};
 use proptest::prelude::*;
 use skep_host_files::removal::remove_tree;
-use skep_test_requirements::is_root;
+use skep_test_support::is_root;
 
 use crate::attributes::Attributes;
 use crate::blocks::BLOCK_BYTES;
@@ -175,7 +175,7 @@ fn on_each(formats: &[Format], test: impl Fn(&mut Pair, Format)) {
         if !succeeds(Command::new(format!("mkfs.{kind}")).arg("-q").arg(&image))
             || !succeeds(Command::new("mount").args(["-o", options]).arg(&image).arg(&dir))
         {
-            skep_test_requirements::skip(&format!("this host cannot create a file system of type {kind}"));
+            skep_test_support::skip(&format!("this host cannot create a file system of type {kind}"));
             continue;
         }
         let _mounted = Mounted(dir.clone());

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use skep_chaos_tests::repository;
-use skep_test_requirements::SKIPPED;
+use skep_test_support::SKIPPED;
 
 use crate::test::Outcome;
 

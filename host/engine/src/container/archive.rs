@@ -56,7 +56,7 @@ fn enter(users: &Path, root: &Path) -> io::Result<()> {
     // permission to look up that path.
     std::env::set_current_dir(root)?;
     if !users.as_os_str().is_empty() {
-        skep_helper_process::enter_user_namespace(&fs::File::open(users)?)?;
+        skep_process::helper::enter_user_namespace(&fs::File::open(users)?)?;
     }
     nix::unistd::chroot(".")?;
     std::env::set_current_dir("/")

@@ -14,9 +14,9 @@ use std::path::{Path, PathBuf};
 use libcontainer::oci_spec::runtime::{LinuxIdMapping, LinuxIdMappingBuilder};
 use nix::unistd::{Gid, Group, Uid, User};
 use serde::{Deserialize, Serialize};
-use skep_helper_process::{HelperProgram, NamespaceKind, pin_namespace};
 use skep_host_files::bind;
 use skep_host_files::mounts::{is_mounted, unmount};
+use skep_process::helper::{HelperProgram, NamespaceKind, pin_namespace};
 
 use crate::sys;
 

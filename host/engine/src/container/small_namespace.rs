@@ -206,7 +206,7 @@ mod tests {
 
     #[test]
     fn namespace_has_the_disks_of_the_moment_and_nothing_else() {
-        if !skep_test_requirements::is_root() {
+        if !skep_test_support::is_root() {
             return;
         }
         let temporary = tempfile::tempdir().unwrap();

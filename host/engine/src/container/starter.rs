@@ -189,7 +189,7 @@ impl ProcessPrivileges {
         {
             std::os::unix::fs::fchown(io::stdin(), Some(uid), Some(gid))?;
         }
-        skep_helper_process::enter_user_namespace(users)
+        skep_process::helper::enter_user_namespace(users)
     }
 
     /// Switches to the program's user and capabilities, and installs its seccomp filter.

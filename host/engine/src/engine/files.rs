@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::{fmt, fs, io};
 
 pub use commit::{CommitOptions, FileChange};
-use skep_helper_process::HelperProgram;
 use skep_host_files::{disk, root};
 use skep_images::mount_points::MountPoint;
 use skep_model::Timestamp;
+use skep_process::helper::HelperProgram;
 use tokio::io::AsyncReadExt as _;
 use tokio::process::{Child, Command};
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
-use skep_helper_process::HelperProgram;
 use skep_model::with_causes;
+use skep_process::helper::HelperProgram;
 
 use super::container::Container;
 use super::volumes::{Volumes, WriteWatch};

@@ -3,8 +3,8 @@
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
-use skep_helper_process::HelperProgram;
 use skep_model::with_causes;
+use skep_process::helper::HelperProgram;
 
 use super::container::Container;
 use super::error::{EngineError, disk_error};

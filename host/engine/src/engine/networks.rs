@@ -7,12 +7,12 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 use std::{fmt, io};
 
-use skep_helper_process::HelperProgram;
 use skep_local_net::{
     ClusterPorts, ConnectParams, ContainerNetConfig, DEFAULT_NETWORK, Endpoint, EndpointSpec, HostRoutes, LocalNetwork,
     LocalNetworks, NetworkProvider, ProvidedNetwork,
 };
 use skep_model::{IpSubnet, Subnet, SubnetUsage, with_causes};
+use skep_process::helper::HelperProgram;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 

@@ -7,8 +7,8 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_helper_process::HelperProgram;
 use skep_model::with_causes;
+use skep_process::helper::HelperProgram;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Child;
 

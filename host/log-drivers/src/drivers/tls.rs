@@ -10,7 +10,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde::{Deserialize, Serialize};
-use skep_insecure_tls::AcceptAnyServerCert;
+use skep_tls::AcceptAnyServerCert;
 
 /// The TLS settings of a connection to a log server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use hickory_proto::op::Message;
 use skep_dns_provider::RecordType::{A, Cname, Txt};
 use skep_dns_provider::{Config, Error, Provider};
-use skep_test_requirements::has_program;
+use skep_test_support::has_program;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpListener;

@@ -83,7 +83,7 @@ fn check_names_the_damaged_backups_and_the_next_backup_repairs_them() {
     assert_eq!(setup.verify(), Damage::default());
 
     fs::remove_file(setup.file(pack)).unwrap();
-    if !skep_test_requirements::has_program("restic") {
+    if !skep_test_support::has_program("restic") {
         return;
     }
     let mut restic = Command::new("restic");

@@ -2,7 +2,7 @@
 //!
 //! A rustls server chooses P-384 whenever the client supports it. Browsers support it, but send a key
 //! share for X25519, so the server asks them for another one. That costs a round trip, and P-384 takes
-//! three times as long. This crate reads the `ClientHello` first, and then gives rustls a configuration
+//! three times as long. This module reads the `ClientHello` first, and then gives rustls a configuration
 //! that only has the client's group.
 
 mod client_hello;
