@@ -45,7 +45,7 @@ services:
     x-routes: [{host: blog.test, port: 8000, http_only: true}]
   idle: {image: busybox, init: true, command: sleep 86400}";
 
-/// The node that loses its power while the second of the three nodes installs the binary.
+/// The node that loses its power while the second of the three managers installs the binary.
 #[derive(Clone, Copy, Debug)]
 enum Victim {
     Primary,
@@ -58,9 +58,10 @@ fn cluster_of_an_earlier_commit_is_upgraded_under_load_and_through_a_power_cut()
     let Ok(old_build) = std::env::var("SKEP_OLD_BUILD") else {
         return skip("it needs the earlier commit that 'make soak PARTS=upgrade' builds");
     };
-    let cluster = TestCluster::new(4);
+    let cluster = TestCluster::new(5);
     let site = Site::install(&cluster, &old_build);
     let backup = site.deploy_and_back_up();
+    site.add_worker();
 
     site.load.during(|| {
         for (from, to, victim) in [("old", "new", Victim::Primary), ("new", "next", Victim::Installing)] {
@@ -71,7 +72,7 @@ fn cluster_of_an_earlier_commit_is_upgraded_under_load_and_through_a_power_cut()
     });
 
     let orders = site.load.orders.assert_stored(&site.await_primary().in_database(LIST_ORDERS));
-    for node in &site.nodes {
+    for node in &site.managers {
         let configs = site.load.configs.assert_stored(&node.shell.ok("skep config ls --format '{{.Name}}'"));
         eprintln!("{} has all {configs} configs, and the database has all {orders} orders", node.host.name());
 
@@ -82,16 +83,17 @@ fn cluster_of_an_earlier_commit_is_upgraded_under_load_and_through_a_power_cut()
     site.restore(&backup);
     eprintln!("restored the backup of the old version");
 
-    // Today's example continues on the old data. The file of e15ac829 is refused, because it lacks `x-per-replica`.
+    // Today's example continues on the old data.
     let example = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/postgresql-ha");
     site.admin().ok(&format!("cp '{example}/compose.yaml' examples/postgresql-ha; {DEPLOY_SHOP}"));
     assert_eq!(site.await_primary().in_database(LIST_ORDERS), "first\n");
 }
 
-/// Three managers, and a fourth host for the visitors and the Git server.
+/// Three managers, a fourth host for the visitors and the Git server, and a worker.
 struct Site<'a> {
     cluster: &'a TestCluster,
-    nodes: [Node<'a>; 3],
+    managers: [Node<'a>; 3],
+    worker: Node<'a>,
     blog: Terminal<'a>,
     load: Load<'a>,
 }
@@ -103,36 +105,51 @@ impl<'a> Site<'a> {
         files.ok(&format!("cp -R '{old_build}/examples' .; cp '{old_build}/skep' old"));
         files.ok(&format!("strip -o new '{}'; {DERIVE_BINARIES}", program().display()));
 
-        let nodes = [1, 2, 3].map(|number| Node::install(cluster.host(number), outside.dir(), "old"));
-        let first = nodes[0].host.addr();
-        nodes[0].shell.ok(&format!("skep swarm init --advertise-addr {first}; skep swarm join-token -q manager >join"));
-        for node in &nodes[1..] {
+        let managers = [1, 2, 3].map(|number| Node::install(cluster.host(number), outside.dir(), "old"));
+        let first = managers[0].host.addr();
+        managers[0].shell.ok(&format!("skep swarm init --advertise-addr {first}; skep swarm join-token -q manager >join"));
+        for node in &managers[1..] {
             node.shell.ok(&format!("skep swarm join --token $(cat join) {first}:2377"));
         }
-        Self { cluster, nodes, blog: Terminal::new(outside, outside.dir().join("blog")), load: Load::new(cluster) }
+        let worker = Node::install(cluster.host(5), outside.dir(), "old");
+        let blog = Terminal::new(outside, outside.dir().join("blog"));
+        Self { cluster, managers, worker, blog, load: Load::new(cluster) }
+    }
+
+    /// Lets the worker join, and gives it a task. It gets no others, so that the shop stays on the managers.
+    fn add_worker(&self) {
+        let token = self.admin().ok("skep swarm join-token -q worker");
+        self.worker.shell.ok(&format!("skep swarm join --token {} {}:2377", token.trim(), self.managers[0].host.addr()));
+        self.admin().ok("skep service create --name on-worker --constraint node.role==worker skep/whoami");
+        self.admin().ok(&format!("skep node update --availability pause {}", self.worker.host.name()));
+        assert_eq!(self.worker.tasks().len(), 1);
+    }
+
+    fn nodes(&self) -> impl Iterator<Item = &Node<'a>> {
+        self.managers.iter().chain([&self.worker])
     }
 
     const fn admin(&self) -> &Terminal<'a> {
-        &self.nodes[0].shell
+        &self.managers[0].shell
     }
 
     fn leader(&self) -> &Node<'a> {
-        &self.nodes[self.cluster.leader(1) - 1]
+        &self.managers[self.cluster.leader(1) - 1]
     }
 
     fn version(&self) -> ClusterVersion {
-        serde_json::from_value(self.nodes[0].host.api().get("/swarm").unwrap().body["ClusterVersion"].take()).unwrap()
+        serde_json::from_value(self.managers[0].host.api().get("/swarm").unwrap().body["ClusterVersion"].take()).unwrap()
     }
 
     /// Fills the cluster, with commands that every version has. Returns the ID of a backup of `db.1` with one order.
     fn deploy_and_back_up(&self) -> String {
         let admin = self.admin();
-        self.nodes[0].host.import_debian();
+        self.managers[0].host.import_debian();
         admin.ok(PREPARE_SHOP);
         admin.ok(DEPLOY_SHOP);
         admin.ok("skep route ca >root.pem; skep user add ann --role viewer >token");
 
-        self.nodes.iter().for_each(|node| node.host.import_busybox());
+        self.managers.iter().for_each(|node| node.host.import_busybox());
         let url = serve_git(self.cluster.host(4));
         self.blog.write("compose.yaml", BLOG);
         self.blog.write("Dockerfile", "FROM busybox\nCOPY index.html /www/");
@@ -157,7 +174,7 @@ impl<'a> Site<'a> {
         self.blog.ok("git add -A; git -c user.name=Ann -c user.email=ann@shop.test commit --no-gpg-sign -qm change");
         self.blog.ok("git push -q ../git/shop.git main");
         self.admin().prints("skep git check -p blog; skep git logs -p blog -f", "runs as release");
-        for node in &self.nodes {
+        for node in &self.managers {
             node.shell.awaits("curl -s -m 5 -H Host:blog.test 127.0.0.1", &page);
         }
     }
@@ -166,7 +183,7 @@ impl<'a> Site<'a> {
     fn await_primary(&self) -> &Node<'a> {
         let standbys = "psql -Atc \"SELECT sync_state FROM pg_stat_replication WHERE state = 'streaming'\"";
         wait_for("two standbys follow the primary", STEP_LIMIT, || {
-            let primary = self.nodes.iter().find(|node| node.in_database(standbys) == "sync\nsync\n");
+            let primary = self.managers.iter().find(|node| node.in_database(standbys) == "sync\nsync\n");
             primary.ok_or_else(|| self.admin().run("skep status; skep exec shop_db patronictl list").stdout)
         })
     }
@@ -175,7 +192,6 @@ impl<'a> Site<'a> {
     fn goes_unnoticed(&self, name: &str, step: impl FnOnce()) {
         let mut before = self.tasks();
         before.retain(|task| !task.name_and_pid.contains("blog_web."));
-        let outdated = self.outdated_nodes();
         let start = Instant::now();
         step();
         self.load.await_calm();
@@ -184,17 +200,11 @@ impl<'a> Site<'a> {
         eprintln!("{name}: took {:.0?}, and the orders paused for {pause:.1?}", start.elapsed());
         self.assert_running(&before);
         let failures = self.load.orders.failures_since(start);
-        assert!(failures.len() <= outdated, "orders have failed: {failures:#?}");
-    }
-
-    /// Counts the nodes with a binary of cluster version 1. Its packet filter lets a new connection fail while the data
-    /// path restarts, so a change of the binary of such a node may cost one order.
-    fn outdated_nodes(&self) -> usize {
-        self.nodes.iter().filter(|node| node.shell.ok("skep cluster-version").trim() == "1").count()
+        assert!(failures.is_empty(), "orders have failed: {failures:#?}");
     }
 
     fn tasks(&self) -> BTreeSet<Task> {
-        self.nodes.iter().flat_map(Node::tasks).collect()
+        self.nodes().flat_map(Node::tasks).collect()
     }
 
     #[track_caller]
@@ -205,75 +215,55 @@ impl<'a> Site<'a> {
     }
 
     fn refuses_broken_binary(&self, current: &str) {
-        let daemons = || BTreeSet::from_iter(self.nodes.iter().map(|node| node.host.daemon_pid()));
+        let daemons = || BTreeSet::from_iter(self.nodes().map(|node| node.host.daemon_pid()));
         let before = daemons();
         self.admin().fails("./broken upgrade", "The node runs its previous binary again.");
-        self.nodes.iter().for_each(|node| node.assert_runs(current));
+        self.nodes().for_each(|node| node.assert_runs(current));
         assert_eq!((&daemons() - &before).len(), 1, "the upgrade must stop at its first node");
     }
 
     fn upgrade(&self, binary: &str, victim: Victim) {
-        let needs_client = self.version() < ClusterVersion::OPERATIONS;
-        self.cut_power_during_upgrade(binary, victim, needs_client);
-
-        if needs_client {
-            // The upgrade has stopped. Until it is repeated, the cluster must work with two versions, and elect leaders.
-            self.goes_unnoticed("two versions", || {
-                self.push("the first leader");
-                let leader = self.leader();
-                leader.host.stop_daemon();
-                // An earlier build takes its own data path process for a foreign program.
-                leader.shell.ok("skep setup --force");
-                self.push("the second leader");
-            });
-        }
+        self.cut_power_during_upgrade(binary, victim);
         self.goes_unnoticed("the rest of the upgrade", || {
             // Without arguments, `node reboot` only waits for the leader's series.
-            self.admin().ok(&format!("./{binary} {}", if needs_client { "upgrade" } else { "node reboot" }));
+            self.admin().ok(&format!("./{binary} node reboot"));
         });
-        self.nodes.iter().for_each(|node| node.assert_runs(binary));
+        self.nodes().for_each(|node| node.assert_runs(binary));
         assert_eq!(self.version(), ClusterVersion::LATEST);
+
+        // The worker still reaches the tasks on the other nodes.
+        self.worker.shell.awaits("curl -sS -m 5 -d probe 127.0.0.1:8080/orders", "\"id\"");
     }
 
     /// Starts an upgrade, and cuts the power halfway. Returns when the victim works again.
-    fn cut_power_during_upgrade(&self, binary: &str, victim: Victim, needs_client: bool) {
+    fn cut_power_during_upgrade(&self, binary: &str, victim: Victim) {
         let primary = self.await_primary();
         let mut before = self.tasks();
         let start = Instant::now();
 
-        let detach = if needs_client { "" } else { "--detach" };
-        // If the client loses its power too, it cannot delete its temporary files.
-        let command = format!("TMPDIR=$PWD ./{binary} upgrade {detach} >output 2>&1");
-        let changed = || Vec::from_iter(self.nodes.iter().filter(|node| node.has(binary)));
-        let lost = std::thread::scope(|scope| {
-            let client = scope.spawn(|| self.leader().shell.run(&command));
-            let output = || self.blog.run("cat ../output").stdout;
-            let first = wait_for("a node gets the binary", STEP_LIMIT, || changed().pop().ok_or_else(output));
-            let second = wait_for("a second node gets the binary", STEP_LIMIT, || {
-                changed().into_iter().find(|node| node.host.name() != first.host.name()).ok_or_else(output)
-            });
-            let lost = match victim {
-                Victim::Primary => primary,
-                Victim::Installing => second,
-            };
-            let failures = self.load.orders.failures_since(start);
-            lost.host.power().cut();
-            let order = [first, second].map(|node| node.host.name());
-            eprintln!(
-                "upgrade to {binary}: {order:?} have it, and {} has lost its power ({victim:?})",
-                lost.host.name()
-            );
-            assert!(
-                failures.len() <= usize::from(needs_client),
-                "orders have failed before the power cut: {failures:#?}"
-            );
-            assert_eq!(client.join().unwrap().success, !needs_client, "{}", output());
-            lost
+        // The upgrade begins with the worker, and continues with the managers.
+        self.leader().shell.ok(&format!("./{binary} upgrade --detach"));
+        let changed = || Vec::from_iter(self.managers.iter().filter(|node| node.has(binary)));
+        let progress = || format!("{} of the managers have it", changed().len());
+        let first = wait_for("a manager gets the binary", STEP_LIMIT, || changed().pop().ok_or_else(progress));
+        let second = wait_for("a second manager gets the binary", STEP_LIMIT, || {
+            changed().into_iter().find(|node| node.host.name() != first.host.name()).ok_or_else(progress)
         });
 
-        // The other two nodes take over, and the upgrade does not risk their quorum.
+        let lost = match victim {
+            Victim::Primary => primary,
+            Victim::Installing => second,
+        };
+        let failures = self.load.orders.failures_since(start);
+        lost.host.power().cut();
+        let order = [first, second].map(|node| node.host.name());
+        eprintln!("upgrade to {binary}: {order:?} have it, and {} has lost its power ({victim:?})", lost.host.name());
+        assert!(failures.is_empty(), "orders have failed before the power cut: {failures:#?}");
+        assert!(self.worker.has(binary));
+
+        // The other two managers take over, and the upgrade does not risk their quorum.
         let name = lost.host.name();
-        let survivor = self.nodes.iter().find(|node| node.host.name() != name).unwrap();
+        let survivor = self.managers.iter().find(|node| node.host.name() != name).unwrap();
         survivor.shell.awaits(&format!("skep node inspect -f 'is {{{{.Status.State}}}}' {name}"), "is down");
         survivor.shell.awaits("curl -sS -m 5 -d probe 127.0.0.1:8080/orders", "\"id\"");
         assert_eq!(changed().len(), 2);
