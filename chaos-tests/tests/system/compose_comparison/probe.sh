@@ -1,4 +1,5 @@
 #!/bin/sh
+# shellcheck disable=SC3028,SC3045 # BusyBox's shell has HOSTNAME and these options of ulimit
 # The program of all containers. The name under which it is called selects a function.
 #
 # The test asks through HTTP, so the answers come from a child of the main process, with its user and its limits.
@@ -30,6 +31,7 @@ describe_process() {
 
 serve() {
     for signal in TERM INT QUIT USR1; do
+        # shellcheck disable=SC2064 # each trap must keep its own signal
         trap "echo $signal >/dev/shm/signal; exit 0" $signal
     done
     : >/dev/shm/signal

@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # Installs the binary with the SHA-256 $1, and restarts the daemon. Can be repeated.
 # $2, $3 and $4 are the paths of the installed, the staged and the previous binary.
 digest=$1 installed=$2 staged=$3 previous=$4
