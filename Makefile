@@ -24,11 +24,11 @@ PROGRAM = '$(abspath $(or $(SKEP_BIN),$(BINARY)))'
 # See scripts/test and scripts/soak.
 BUILD = small
 TIERS = test,test-all
-PARTS = system stories docker control nextjs upgrade seeds machines
+PARTS =
 UPGRADE_FROM = e15ac829
 SECONDS ?= 60
 
-.PHONY: help build install packages dist try-readme try-examples try-arm64 try-reboots client-check macos-check demo demo-shell docs check test test-all soak fuzz compare-compose grpc format dependencies lint bench clean
+.PHONY: help build install packages dist try-readme try-examples try-arm64 try-reboots client-check macos-check demo demo-shell docs check test test-all soak fuzz compare-compose grpc format dependencies shellcheck lint bench clean
 
 help: ## List the targets
 	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
@@ -90,8 +90,9 @@ test: ## Run the unit tests and the main stories (also ONLY=PART-OF-A-NAME)
 test-all: ## Run all tests that do not depend on the machine's speed
 	@scripts/test full $(TIERS) $(ONLY)
 
-soak: $(if $(SKEP_BIN),,build) ## Test the optimized binary for hours: time limits, an upgrade, random seeds, virtual machines
-	@SKEP_BIN=$(PROGRAM) UPGRADE_FROM='$(UPGRADE_FROM)' scripts/soak $(or $(SEED),$$(shuf -i 1-1000000000 -n 1)) $(PARTS)
+soak: $(if $(SKEP_BIN),,build) ## Test the optimized binary for hours, and record the results (also PARTS=NAME, FORCE=1)
+	@scripts/as-root --prepare && \
+		SKEP_BIN=$(PROGRAM) UPGRADE_FROM='$(UPGRADE_FROM)' SEED='$(SEED)' FORCE='$(FORCE)' scripts/soak $(PARTS)
 
 fuzz: ## Search for inputs that break parsers: make fuzz SECONDS=60 (per target)
 	@scripts/bootstrap fuzz
@@ -119,6 +120,9 @@ dependencies: ## Check licences, duplicate versions and security advisories of d
 	@scripts/bootstrap build
 	@scripts/check-dependencies
 
+shellcheck: ## Check the shell scripts
+	@scripts/check-shell
+
 client-check: ## Check that the client compiles without the daemon
 	cargo clippy --locked --package skep --no-default-features --target-dir target/client -- -D warnings
 
@@ -126,7 +130,7 @@ macos-check: ## Compile the client for macOS, without linking it
 	scripts/cross aarch64-apple-darwin \
 		cargo rustc --locked --package skep --bin skep --no-default-features --target aarch64-apple-darwin -- -D warnings
 
-lint: format dependencies client-check ## Check format and lints, warnings as errors
+lint: format dependencies shellcheck client-check ## Check format and lints, warnings as errors
 	cargo clippy --locked --workspace --all-features --all-targets -- -D warnings
 
 bench: ## Run all benchmarks, and write their figures into docs/PERFORMANCE.md (also ONLY=NAME)

@@ -24,4 +24,4 @@ jobs:
           # The part `upgrade` builds an earlier commit.
           fetch-depth: 0
       # More seeds would not fit into the time limit of a job.
-      - run: make soak PARTS=${{ matrix.part }} SKEP_SOAK_SEEDS=20000
+      - run: make soak FORCE=1 PARTS=${{ matrix.part }} SKEP_SOAK_SEEDS=20000
