@@ -107,7 +107,9 @@ impl<'a> Site<'a> {
 
         let managers = [1, 2, 3].map(|number| Node::install(cluster.host(number), outside.dir(), "old"));
         let first = managers[0].host.addr();
-        managers[0].shell.ok(&format!("skep swarm init --advertise-addr {first}; skep swarm join-token -q manager >join"));
+        managers[0]
+            .shell
+            .ok(&format!("skep swarm init --advertise-addr {first}; skep swarm join-token -q manager >join"));
         for node in &managers[1..] {
             node.shell.ok(&format!("skep swarm join --token $(cat join) {first}:2377"));
         }
@@ -119,7 +121,11 @@ impl<'a> Site<'a> {
     /// Lets the worker join, and gives it a task. It gets no others, so that the shop stays on the managers.
     fn add_worker(&self) {
         let token = self.admin().ok("skep swarm join-token -q worker");
-        self.worker.shell.ok(&format!("skep swarm join --token {} {}:2377", token.trim(), self.managers[0].host.addr()));
+        self.worker.shell.ok(&format!(
+            "skep swarm join --token {} {}:2377",
+            token.trim(),
+            self.managers[0].host.addr()
+        ));
         self.admin().ok("skep service create --name on-worker --constraint node.role==worker skep/whoami");
         self.admin().ok(&format!("skep node update --availability pause {}", self.worker.host.name()));
         assert_eq!(self.worker.tasks().len(), 1);
@@ -138,7 +144,8 @@ impl<'a> Site<'a> {
     }
 
     fn version(&self) -> ClusterVersion {
-        serde_json::from_value(self.managers[0].host.api().get("/swarm").unwrap().body["ClusterVersion"].take()).unwrap()
+        serde_json::from_value(self.managers[0].host.api().get("/swarm").unwrap().body["ClusterVersion"].take())
+            .unwrap()
     }
 
     /// Fills the cluster, with commands that every version has. Returns the ID of a backup of `db.1` with one order.

@@ -40,6 +40,12 @@ pub(crate) struct UpgradeArgs {
 pub(crate) async fn run(client: &Client, args: UpgradeArgs) -> anyhow::Result<()> {
     let local_info: Info = client.get("/info").await?;
     ensure!(local_info.swarm.control_available, "this host is not a manager: run the command on a manager");
+    let Swarm { cluster_version, .. } = client.get("/swarm").await?;
+    ensure!(
+        cluster_version >= ClusterVersion::FIRST,
+        "cannot upgrade a cluster of a development build before Skep 0.1: create a new cluster. No node was changed"
+    );
+
     let mut nodes: Vec<Node> = client.get("/nodes").await?;
     nodes.sort_by_key(|node| (node.is_leader(), node.is_manager()));
     let down: Vec<&str> =
@@ -49,11 +55,6 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs) -> anyhow::Result<()
         down.is_empty() || is_busy,
         "cannot upgrade while nodes are down: {}. If a new daemon does not start, run '{PREVIOUS} setup --force' on its host",
         down.join(", ")
-    );
-    let Swarm { cluster_version, .. } = client.get("/swarm").await?;
-    ensure!(
-        cluster_version >= ClusterVersion::FIRST,
-        "cannot upgrade a cluster of a development build before Skep 0.1: create a new cluster. No node was changed"
     );
     ensure!(!(is_busy && args.rollback), "a reboot or an upgrade is running: see 'skep operation ls'");
     if is_busy {
@@ -94,7 +95,7 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs) -> anyhow::Result<()
 }
 
 async fn is_series_running(client: &Client) -> anyhow::Result<bool> {
-    let series: Vec<RebootStatus> = client.find(REBOOTS_PATH).await?.unwrap_or_default();
+    let series: Vec<RebootStatus> = client.get(REBOOTS_PATH).await?;
     Ok(series.iter().any(|status| !status.phase.has_ended()))
 }
 

@@ -135,7 +135,7 @@ pub struct UsedValues {
     pub given_files: BTreeSet<String>,
     /// The optional env files that do not exist.
     pub missing_files: BTreeSet<String>,
-    /// The name of the environment, or `default`. `None` if the request does not say, which the API allows.
+    /// The name of the environment, or `default`. `None` if a client of the API has left it out.
     pub environment: Option<String>,
 }
 

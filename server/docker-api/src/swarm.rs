@@ -231,8 +231,3 @@ pub(super) async fn unlock_key(state: State) -> Result<Json<UnlockKey>, ApiError
 pub(super) async fn unlock(state: State, body: JsonBody) -> Result<(), ApiError> {
     Ok(state.swarm.unlock(&parse::<UnlockKey>(&body)?.unlock_key).await?)
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-}

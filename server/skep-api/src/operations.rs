@@ -7,10 +7,9 @@ use skep_http::caller::{Identity, now};
 use skep_http::{ApiError, Caller, State};
 use skep_manager_core::control::Command;
 use skep_manager_core::nodes::reboots;
-use skep_manager_core::outcome::ControlErrorKind;
 use skep_manager_core::{access, operations};
+use skep_model::Operation;
 use skep_model::operation::{OperationResult, OperationState, WaitReason};
-use skep_model::{ObjectKey, Operation};
 use skep_raft_store::Tables;
 
 pub(crate) async fn list(state: State, caller: Caller) -> Result<Json<Vec<api::Operation>>, ApiError> {

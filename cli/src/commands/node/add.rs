@@ -144,7 +144,7 @@ async fn choose_address(
     advertised: SocketAddr,
     is_confirmed: bool,
 ) -> anyhow::Result<SocketAddr> {
-    let others: Vec<std::net::IpAddr> = client.find("/skep/v1/checks/addresses").await?.unwrap_or_default();
+    let others: Vec<std::net::IpAddr> = client.get("/skep/v1/checks/addresses").await?;
     let mut candidates = vec![advertised];
     candidates
         .extend(others.iter().filter(|&&ip| ip != advertised.ip()).map(|&ip| SocketAddr::new(ip, advertised.port())));
