@@ -52,10 +52,10 @@ pub(crate) fn back_up(
     for ((dir, _), state) in dirs.iter().zip(&reading.states) {
         let comparison_interval = reading.comparison_interval.duration();
         let dir = TrackedDir { dir: dir.clone(), state: state.clone(), comparison_interval };
-        let mut tracker = Tracker::open(&dir, Granularity::Pieces, status).map_err(explain(status))?;
+        let mut tracker = Tracker::open(&dir, Granularity::Chunks, status).map_err(explain(status))?;
         // The data may have been pruned or lost, or the target may be another one.
         let is_stored = |blob: Option<[u8; 32]>| blob.is_some_and(|id| packer.has(BlobType::Data, id));
-        tracker.forget_files(|record: &Record| !record.pieces.iter().all(|piece| is_stored(piece.blob)));
+        tracker.forget_files(|record: &Record| !record.chunks.iter().all(|chunk| is_stored(chunk.blob)));
         trackers.push(tracker);
     }
     assert_eq!(trackers.len(), dirs.len(), "each directory has a state");

@@ -30,8 +30,9 @@ pub struct Attributes {
     pub uid: u32,
     pub gid: u32,
     pub mode: u32,
-    /// Seconds and nanoseconds.
+    /// The time of the last access, as seconds and nanoseconds since 1970.
     accessed: (i64, i64),
+    /// The time of the last modification, in the same form.
     pub modified: (i64, i64),
     pub xattrs: Xattrs,
 }
@@ -63,7 +64,9 @@ impl Attributes {
             return Ok(false);
         }
         let path = proc_path(file);
-        // A new owner clears capabilities and the setuid bit, and an ACL changes the mode.
+
+        // The order matters. `chown` clears capabilities and the setuid bit, and setting an ACL changes the mode. So
+        // set the owner first, then the extended attributes, and then the mode.
         if (found.uid, found.gid) != (self.uid, self.gid) {
             chown(&path, Some(self.uid), Some(self.gid))?;
             found.xattrs = read_xattrs(file, &meta)?;

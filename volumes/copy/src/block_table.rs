@@ -11,9 +11,11 @@ use std::os::unix::fs::FileExt as _;
 use crate::blocks::{BLOCK_BYTES, BlockHash, DataFinder, punch, read_at, windows};
 
 const HASH_BYTES: u64 = size_of::<BlockHash>() as u64;
+/// The hash that stands for a block in a hole.
 pub(crate) const HOLE: BlockHash = [0; 16];
 
-/// A table. All offsets are those of the file that it describes, and each range starts with a block.
+/// The file with the hashes. The methods take offsets in the large file, not in the table, and each range must start at
+/// a block boundary.
 #[derive(Debug)]
 pub(crate) struct BlockTable(pub(crate) File);
 
@@ -54,6 +56,8 @@ impl BlockTable {
     }
 }
 
+/// Returns the position in the table of the hash for the block at `offset`. Rounds up, so that the end of a range
+/// includes a partial last block.
 fn position(offset: u64) -> u64 {
     offset.div_ceil(BLOCK_BYTES) * HASH_BYTES
 }

@@ -13,13 +13,13 @@ use nix::unistd::{Whence, lseek};
 /// The unit in which transfers compare large files. Databases change single pages of about this size.
 pub(crate) const BLOCK_LEN: usize = 8 << 10;
 pub(crate) const BLOCK_BYTES: u64 = BLOCK_LEN as u64;
-/// The number of bytes that are read and hashed together.
+/// The size of a *window*: the most bytes that are read and hashed in one step.
 pub(crate) const WINDOW_BYTES: u64 = 8 << 20;
-/// The length of the pieces into which a backup splits a long run of zeros, as restic does.
+/// The length of the chunks into which a backup splits a long run of zeros, as restic does.
 pub const ZEROS_LEN: usize = 512 << 10;
-/// The number of bytes that one thread reads at a time. They fit into the processor's cache.
+/// The number of bytes that one thread reads at a time. They fit into the CPU's cache, so hashing them is fast.
 const READ_LEN: usize = 256 << 10;
-/// The number of bytes for which it is worth starting a thread.
+/// The fewest bytes for which another thread is started.
 const THREAD_LEN: usize = 2 << 20;
 const THREADS_MAX: usize = 4;
 
@@ -30,15 +30,16 @@ pub(crate) static THREADS: LazyLock<usize> =
 /// The first 128 bits of a BLAKE3 hash.
 pub type BlockHash = [u8; 16];
 
+/// Returns the hash by which blocks and chunks are compared.
 #[must_use]
 pub fn hash(bytes: &[u8]) -> BlockHash {
     *blake3::hash(bytes).as_bytes().first_chunk().expect("a hash has 32 bytes")
 }
 
-/// Finds the parts of one file that have data, from its start to its end.
+/// Finds the ranges of one file that are not holes. The calls must ask for ascending ranges.
 #[derive(Default)]
 pub(crate) struct DataFinder {
-    /// The last range of data that was found. The search for its end is slow in a fragmented file.
+    /// The last range of data that was found. It is cached, because finding its end is slow in a fragmented file.
     data: Range<u64>,
 }
 
@@ -49,16 +50,20 @@ impl DataFinder {
             return Ok(None);
         }
         if range.start >= self.data.end {
+            // If no data follows, the empty range at the very end prevents further searches.
             self.data = Self::search(file, range.start)?.unwrap_or(u64::MAX..u64::MAX);
         }
-        Ok(Some(self.data.start.max(range.start)..self.data.end.min(range.end)).filter(|found| !found.is_empty()))
+        let overlap = self.data.start.max(range.start)..self.data.end.min(range.end);
+        Ok(if overlap.is_empty() { None } else { Some(overlap) })
     }
 
+    /// Returns the first range of data at or after `offset`, extended to whole blocks.
     fn search(file: &File, offset: u64) -> io::Result<Option<Range<u64>>> {
         let Some(start) = Self::seek(file, offset, Whence::SeekData)? else { return Ok(None) };
         let Some(end) = Self::seek(file, start, Whence::SeekHole)? else { return Ok(None) };
-        // The file may have changed between the two calls.
-        Ok(Some(start - start % BLOCK_BYTES..end.max(start + 1).next_multiple_of(BLOCK_BYTES)))
+        // A writer may have punched a hole between the two calls. Never return an empty range.
+        let end = end.max(start + 1);
+        Ok(Some(start - start % BLOCK_BYTES..end.next_multiple_of(BLOCK_BYTES)))
     }
 
     fn seek(file: &File, offset: u64, whence: Whence) -> io::Result<Option<u64>> {
@@ -75,7 +80,7 @@ pub(crate) fn windows(range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
     range.clone().step_by(WINDOW_BYTES as usize).map(move |start| start..range.end.min(start + WINDOW_BYTES))
 }
 
-/// Returns the lengths of the blocks in a range that starts with a block.
+/// Returns the lengths of the blocks in a range that starts at a block boundary. Only the last block can be short.
 pub(crate) fn block_lens(range: &Range<u64>) -> Vec<usize> {
     range.clone().step_by(BLOCK_LEN).map(|start| (range.end - start).min(BLOCK_BYTES) as usize).collect()
 }
@@ -98,7 +103,8 @@ impl BlockReader {
         Ok(&self.bytes[..len])
     }
 
-    /// Reads consecutive pieces with the lengths `lens`. Also returns the hash of each one.
+    /// Reads adjacent blocks or chunks with the lengths `lens`, on several threads. Returns their bytes, and the hash
+    /// of each.
     pub(crate) fn hash(&mut self, file: &File, offset: u64, lens: &[usize]) -> io::Result<(&[u8], &[BlockHash])> {
         let len: usize = lens.iter().sum();
         #[cfg(test)]
@@ -121,7 +127,7 @@ impl BlockReader {
     }
 }
 
-/// Consecutive pieces of a file, and the buffers for them.
+/// One thread's share of the work: adjacent blocks or chunks of a file, and the buffers for their bytes and hashes.
 struct Share<'a> {
     offset: u64,
     lens: &'a [usize],
@@ -130,7 +136,7 @@ struct Share<'a> {
 }
 
 impl Share<'_> {
-    /// Removes pieces from the start until they have at least `len_min` bytes, and returns them.
+    /// Removes whole blocks or chunks from the start until they have at least `len_min` bytes, and returns them.
     fn split_off(&mut self, len_min: usize) -> Self {
         let mut count = 0;
         let mut len = 0;

@@ -9,7 +9,8 @@ use crate::error::CopyError;
 use crate::inode::Inode;
 use crate::stamp::{InodeId, id_of};
 
-/// The number of levels whose directories stay open. Deeper ones are opened again through `..`.
+/// The number of directories from the top that stay open. Deeper parents are closed, so that a deep tree cannot use up
+/// the file descriptors. On the way back, they are opened again through `..`.
 const OPEN_LEVELS_MAX: usize = 32;
 /// The memory for the names in a directory and its parents: about four million names. A larger or
 /// deeper tree fails the copy.
@@ -28,7 +29,7 @@ struct Level {
     /// `None` while a deep directory is closed, or if it was moved and cannot be found again.
     dir: Option<File>,
     id: InodeId,
-    /// The remaining names, in descending order.
+    /// The remaining names, in descending order, so that `pop` returns the next one.
     names: Vec<Vec<u8>>,
     /// The name that is being visited.
     current: Vec<u8>,
@@ -36,12 +37,13 @@ struct Level {
 }
 
 impl Cursor {
-    /// Returns a cursor that lists each directory. It has yet to enter the top one.
+    /// Returns a cursor that lists the names of each directory that it enters. The caller must enter the top directory
+    /// first.
     pub(crate) const fn with_names() -> Self {
         Self { levels: Vec::new(), memory: 0, lists_names: true }
     }
 
-    /// Returns a cursor that only visits the names that its caller knows.
+    /// Returns a cursor that lists no names. The caller names each entry with [`visit`](Self::visit).
     pub(crate) const fn without_names() -> Self {
         Self { levels: Vec::new(), memory: 0, lists_names: false }
     }
@@ -77,9 +79,12 @@ impl Cursor {
             }
         }
         names.sort_unstable_by(|a, b| b.cmp(a));
+        // A name can be listed twice if the directory changes meanwhile.
         names.dedup();
         let id = id_of(&dir.metadata()?);
-        if let Some(parent) = self.levels.iter_mut().skip(OPEN_LEVELS_MAX).next_back() {
+        if self.levels.len() > OPEN_LEVELS_MAX
+            && let Some(parent) = self.levels.last_mut()
+        {
             parent.dir = None;
         }
         self.memory += memory;
@@ -91,6 +96,8 @@ impl Cursor {
     pub(crate) fn leave(&mut self) -> io::Result<Option<File>> {
         let Some(left) = self.levels.pop() else { return Ok(None) };
         self.memory -= left.memory;
+
+        // Reopen a closed parent. If `..` is another directory now, the child was moved, and the parent stays closed.
         if let Some(parent) = self.levels.last_mut().filter(|parent| parent.dir.is_none())
             && let Some(dir) = &left.dir
             && let Some(found) = Inode::find(dir, b"..")?.filter(|found| id_of(&found.meta) == parent.id)

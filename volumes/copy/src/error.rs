@@ -74,6 +74,7 @@ impl CopyError {
         Self::of_file(b".", cause.into())
     }
 
+    /// Returns the message, followed by that of its cause.
     pub(crate) fn with_cause(&self) -> String {
         self.source().map_or_else(|| self.to_string(), |cause| format!("{self}: {cause}"))
     }

@@ -55,6 +55,7 @@ impl Channel for Recorder {
     fn abort(&self) {}
 }
 
+/// Splits the input of the fuzzer into encoded messages, at each byte 0xff.
 fn messages(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     bytes.split(|&byte| byte == 0xff)
 }

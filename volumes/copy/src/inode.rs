@@ -12,7 +12,7 @@ use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use crate::sys::proc_path;
 use crate::tree::Special;
 
-/// The highest length of a path in one system call.
+/// The longest path that is passed to one system call. The kernel's limit is `PATH_MAX`, 4096 bytes.
 const PATH_LEN_MAX: usize = 4000;
 
 /// A reference to a file of any type, which stays valid if the file is renamed or replaced.
@@ -48,7 +48,8 @@ impl Inode {
         Ok(Some(Self { meta: handle.metadata()?, handle }))
     }
 
-    /// Like [`find`](Self::find), for a relative path of any length without symlinks.
+    /// Looks up a path of any length below `root`. Returns `None` if it does not exist, or leads through a symlink or a
+    /// mount point.
     pub(crate) fn find_beneath(root: &File, path: &[u8]) -> io::Result<Option<Self>> {
         let how = OpenHow::new()
             .flags(OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC)
@@ -56,6 +57,7 @@ impl Inode {
         let mut parent = None;
         let mut rest = path;
         loop {
+            // Open a long path in several steps, each of which ends at a slash.
             let cut = rest.get(..PATH_LEN_MAX).and_then(|start| start.iter().rposition(|&byte| byte == b'/'));
             let handle = match openat2(parent.as_ref().unwrap_or(root), &rest[..cut.unwrap_or(rest.len())], how) {
                 Ok(handle) => File::from(handle),

@@ -1,16 +1,17 @@
-//! The receiver's listing of its files: how the receiver writes it, and how the sender reads it.
+//! Tells the sender which files the receiver has: [`list`] writes the listing, and [`import`] reads it.
 //!
-//! The receiver reads its whole copy for this. It only does so if the sender does not know the copy, or if a full
-//! comparison is due.
+//! A listing has the hashes of all content, so the receiver must read its whole copy. It only does that if the sender
+//! does not know the copy, or if a full comparison is due.
 
 use std::collections::{HashMap, HashSet};
+use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::block_table::HOLE;
-use crate::blocks::{BLOCK_BYTES, BlockReader, DataFinder, block_lens, windows};
+use crate::block_table::{BlockTable, HOLE};
+use crate::blocks::{BLOCK_BYTES, BlockHash, BlockReader, DataFinder, block_lens, windows};
 use crate::content::error_at;
 use crate::error::{CopyError, shown_path};
 use crate::inode::Inode;
@@ -18,7 +19,7 @@ use crate::pass::Source;
 use crate::protocol::{Input, Listed, Output};
 use crate::stamp::id_of;
 use crate::tracker::Tracker;
-use crate::tree::{Entry, Kind, MemoryBudget, Paths, Piece, Record, SMALL_LEN_MAX, Tree};
+use crate::tree::{Chunk, Entry, Kind, MemoryBudget, Paths, Record, SMALL_LEN_MAX, Tree};
 use crate::walker::{DISK_BLOCK_LEN, Step, Walker};
 use crate::writers::{Observer, check};
 
@@ -32,19 +33,24 @@ pub(crate) fn list(dir: &Path, output: &mut Output<'_>, observer: &dyn Observer)
         match step {
             Step::Enter(name) => output.push(&Listed::Directory(name))?,
             Step::Leave => output.push(&Listed::End)?,
-            // Only list the first name of a file: a pass may change the file through it.
-            Step::File(name, inode)
-                if inode.meta.is_file() && (inode.meta.nlink() == 1 || linked.insert(id_of(&inode.meta))) =>
-            {
-                list_file(name, &inode, &walker, &mut reader, output)?;
+            Step::File(name, inode) => {
+                // List the content of a file with hard links only under its first name. A pass may change the file
+                // through that name, and the hashes for the other names would then be wrong.
+                let has_content =
+                    inode.meta.is_file() && (inode.meta.nlink() == 1 || linked.insert(id_of(&inode.meta)));
+                if has_content {
+                    list_file(name, &inode, &walker, &mut reader, output)?;
+                } else {
+                    output.push(&Listed::Other(name))?;
+                }
             }
-            Step::File(name, _) => output.push(&Listed::Other(name))?,
         }
         output.flush_if_due()?;
     }
     output.flush()
 }
 
+/// Sends the hash of a small file, or the hashes of all blocks of a large file.
 fn list_file(
     name: Vec<u8>,
     inode: &Inode,
@@ -73,19 +79,26 @@ fn list_file(
     output.push(&Listed::End)
 }
 
-/// Replaces what a tracker knows by a listing. If `is_known` is set, the two should be equal.
+/// Reads the listing of one tree, and makes it the tracker's record of the receiver's files.
+///
+/// `is_known` says that the receiver has the tracker's token. The listing should then match the old record, and the
+/// first file that differs is reported.
 pub(crate) fn import(
     tracker: &mut Tracker,
     is_known: bool,
     input: &mut Input<'_>,
     observer: &dyn Observer,
 ) -> Result<(), CopyError> {
-    let old = tracker.begin_listing(is_known)?;
+    let old_tree = tracker.begin_listing(is_known)?;
     let mut paths = Paths::default();
-    let mut expected: HashMap<Vec<u8>, &Entry> =
-        old.iter().skip(1).map(|entry| (paths.visit(entry).to_vec(), &**entry)).collect();
+    let mut expected: HashMap<Vec<u8>, &Entry> = HashMap::new();
+    for entry in old_tree.iter().skip(1) {
+        expected.insert(paths.visit(entry).to_vec(), entry);
+    }
+
     let mut import = Import { source: &tracker.source, input, observer, is_known };
-    let mut tree: Tree = vec![Arc::new(Entry::new(0, Vec::new(), Kind::Directory))];
+    let top_directory = Entry::new(0, Vec::new(), Kind::Directory);
+    let mut tree: Tree = vec![Arc::new(top_directory)];
     let mut budget = MemoryBudget::new();
     let mut depth = 1;
     while depth > 0 {
@@ -103,36 +116,17 @@ pub(crate) fn import(
         };
         let path = paths.visit(&entry);
         budget.charge(entry.memory()).map_err(CopyError::of_root)?;
-        let old = expected.remove(path);
-        let record = old.and_then(Entry::record);
-        let mut is_equal = old.is_some();
-        match listed {
-            Listed::Directory(_) => {
-                depth += 1;
-                entry.kind = Kind::Directory;
-                entry.disk_bytes = DISK_BLOCK_LEN;
-            }
-            Listed::SmallFile { len, hash, .. } if u64::from(len) <= SMALL_LEN_MAX => {
-                let pieces = if len == 0 { Vec::new() } else { vec![Piece { len, hash, blob: None }] };
-                // A file that was once large has no hash of its whole content.
-                is_equal &=
-                    record.is_some_and(|it| it.len == u64::from(len) && (it.number.is_some() || it.pieces == pieces));
-                entry.kind = Kind::File(Record { len: len.into(), pieces, ..Record::default() });
-                entry.disk_bytes = len.into();
-            }
-            Listed::LargeFile { len, .. } => is_equal &= import.add_large_file(&mut entry, path, len, record)?,
-            _ => {}
-        }
-        if let Some(old) = old.filter(|_| is_equal && entry.record().is_some()) {
-            entry.stamp = old.stamp;
-            entry.is_settled = old.is_settled;
-        }
-        if !is_equal {
-            import.report(path);
+        import.complete_entry(&mut entry, &listed, path, expected.remove(path))?;
+        if entry.kind == Kind::Directory {
+            depth += 1;
         }
         tree.push(Arc::new(entry));
     }
-    expected.keys().min().into_iter().for_each(|missing| import.report(missing));
+
+    // The receiver has lost the entries that are left.
+    if let Some(path) = expected.keys().min() {
+        import.report_difference(path);
+    }
     tracker.end_listing(tree);
     Ok(())
 }
@@ -150,13 +144,57 @@ impl Import<'_, '_> {
         self.input.next()
     }
 
-    fn report(&self, path: &[u8]) {
+    /// Records the first path at which the receiver does not have what the tracker expected.
+    fn report_difference(&self, path: &[u8]) {
+        // In an unknown copy, differences are normal.
         if self.is_known {
             self.source.difference.get_or_init(|| shown_path(path));
         }
     }
 
-    /// Stores the hashes of a large file. Returns whether they are the expected ones.
+    /// Fills in `entry` from its listing, and compares it with `old`, the entry that the tracker had at this path.
+    fn complete_entry(
+        &mut self,
+        entry: &mut Entry,
+        listed: &Listed,
+        path: &[u8],
+        old: Option<&Entry>,
+    ) -> Result<(), CopyError> {
+        let old_record = old.and_then(Entry::record);
+        let has_same_content = match *listed {
+            Listed::Directory(_) => {
+                entry.kind = Kind::Directory;
+                entry.disk_bytes = DISK_BLOCK_LEN;
+                true
+            }
+            Listed::SmallFile { len, hash, .. } if u64::from(len) <= SMALL_LEN_MAX => {
+                let chunks = if len == 0 { Vec::new() } else { vec![Chunk { len, hash, blob: None }] };
+                // A file that was once large has no hash of its whole content, so only its length can be compared.
+                let is_same = old_record
+                    .is_some_and(|old| old.len == u64::from(len) && (old.number.is_some() || old.chunks == chunks));
+                entry.kind = Kind::File(Record { len: len.into(), chunks, ..Record::default() });
+                entry.disk_bytes = len.into();
+                is_same
+            }
+            Listed::LargeFile { len, .. } => self.add_large_file(entry, path, len, old_record)?,
+            // The entry stays unknown, so the pass sends it again.
+            _ => true,
+        };
+
+        match old {
+            Some(old) if has_same_content => {
+                // With the old stamp, the pass can tell a missed write from a new one.
+                if entry.record().is_some() {
+                    entry.stamp = old.stamp;
+                    entry.is_settled = old.is_settled;
+                }
+            }
+            _ => self.report_difference(path),
+        }
+        Ok(())
+    }
+
+    /// Reads the block hashes of a large file into its table. Returns whether the file has the same content as `old`.
     fn add_large_file(
         &mut self,
         entry: &mut Entry,
@@ -165,42 +203,66 @@ impl Import<'_, '_> {
         old: Option<&Record>,
     ) -> Result<bool, CopyError> {
         let error = error_at(path);
-        // The table is limited to the size of the sender's own file, so that a receiver cannot fill the disk.
+
+        // Only keep hashes up to the length of the sender's own file, so that a receiver cannot fill the sender's disk.
         let own = Inode::find_beneath(&self.source.root, path).map_err(&error)?.filter(|inode| inode.meta.is_file());
         let own_len = own.map_or(0, |inode| inode.meta.len());
-        let kept = if len <= own_len { len } else { own_len - own_len % BLOCK_BYTES };
+        let kept_len = if len <= own_len { len } else { own_len - own_len % BLOCK_BYTES };
         let allocate = || self.source.next_number.fetch_add(1, Ordering::Relaxed);
-        let number = (kept > 0).then(|| old.and_then(|old| old.number).unwrap_or_else(allocate));
+        let number = (kept_len > 0).then(|| old.and_then(|old| old.number).unwrap_or_else(allocate));
         let table = number.map(|number| self.source.state.table_of(number, true)).transpose().map_err(&error)?;
+        let mut writer = table.map(|table| TableWriter { table, len: kept_len, position: 0, is_unchanged: true });
 
-        let mut is_equal = old.is_some_and(|old| old.len == len);
-        let mut position = 0;
         loop {
-            let (offset, mut hashes, is_last) = match self.next()? {
-                Listed::Blocks { offset, hashes } if offset.is_multiple_of(BLOCK_BYTES) => (offset, hashes, false),
-                Listed::End => (kept, Vec::new(), true),
+            let (offset, hashes) = match self.next()? {
+                Listed::Blocks { offset, hashes } if offset.is_multiple_of(BLOCK_BYTES) => (offset, hashes),
+                Listed::End => break,
                 _ => return Err(CopyError::Protocol("expected the blocks of a file")),
             };
             entry.disk_bytes = entry.disk_bytes.saturating_add(hashes.len() as u64 * BLOCK_BYTES);
-            if let Some(table) = &table {
-                let offset = offset.min(kept);
-                let hole = position..offset.max(position);
-                // File systems differ in which zeros they store as holes, so that is no difference.
-                table.set_hole(&hole).map_err(&error)?;
-                hashes.truncate((kept - offset).div_ceil(BLOCK_BYTES) as usize);
-                position = offset + hashes.len() as u64 * BLOCK_BYTES;
-                let known = table.get(&(offset..position)).map_err(&error)?;
-                is_equal &= known.iter().zip(&hashes).all(|(known, listed)| known == listed || *known == HOLE);
-                table.set(offset, &hashes).map_err(&error)?;
-            }
-            if is_last {
-                break;
+            if let Some(writer) = &mut writer {
+                writer.add(offset, &hashes).map_err(&error)?;
             }
         }
-        if let Some(table) = table {
-            table.set_len(kept).map_err(&error)?;
-            entry.kind = Kind::File(Record { len: kept, number, ..Record::default() });
-        }
-        Ok(is_equal)
+
+        let has_same_len = old.is_some_and(|old| old.len == len);
+        // Without a table, the entry stays unknown, so the pass replaces or removes the file.
+        let Some(writer) = writer else { return Ok(has_same_len) };
+        let has_same_hashes = writer.finish().map_err(&error)?;
+        entry.kind = Kind::File(Record { len: kept_len, number, ..Record::default() });
+        Ok(has_same_len && has_same_hashes)
+    }
+}
+
+/// Overwrites a table with the hashes from a listing, and notices whether they differ from the old ones.
+struct TableWriter {
+    table: BlockTable,
+    /// The length of the file that the table describes. Hashes beyond it are dropped.
+    len: u64,
+    /// The end of the blocks that were added last.
+    position: u64,
+    is_unchanged: bool,
+}
+
+impl TableWriter {
+    /// Stores the hashes of the blocks from `offset` on. The blocks since the previous call are a hole.
+    fn add(&mut self, offset: u64, hashes: &[BlockHash]) -> io::Result<()> {
+        let offset = offset.min(self.len);
+        self.table.set_hole(&(self.position..offset.max(self.position)))?;
+
+        let count = hashes.len().min((self.len - offset).div_ceil(BLOCK_BYTES) as usize);
+        let hashes = &hashes[..count];
+        self.position = offset + count as u64 * BLOCK_BYTES;
+        // File systems differ in which zeros they store as holes, so a hole on either side is no difference.
+        let old_hashes = self.table.get(&(offset..self.position))?;
+        self.is_unchanged &= old_hashes.iter().zip(hashes).all(|(old, listed)| old == listed || *old == HOLE);
+        self.table.set(offset, hashes)
+    }
+
+    /// Marks the rest of the file as a hole. Returns whether all listed hashes were the expected ones.
+    fn finish(mut self) -> io::Result<bool> {
+        self.add(self.len, &[])?;
+        self.table.set_len(self.len)?;
+        Ok(self.is_unchanged)
     }
 }

@@ -17,8 +17,9 @@ use crate::target::Target;
 use crate::tree::{Entry, Kind, Paths, disk_bytes};
 use crate::writers::{Observer, check};
 
-/// The most bytes that one call clones, and that one call reads.
-const COPY_LEN_MAX: u64 = 64 << 20;
+/// The most bytes that one system call clones.
+const CLONE_LEN_MAX: u64 = 64 << 20;
+/// The most bytes that one system call reads, if the file cannot be cloned.
 const BUFFER_BYTES: u64 = 1 << 20;
 
 /// Returns whether files in one directory can be cloned into another.
@@ -26,11 +27,21 @@ pub(crate) fn can_clone(from: &Path, to: &Path) -> bool {
     create_unnamed(from).and_then(|from| sys::clone_file(&from, &create_unnamed(to)?)).is_ok()
 }
 
-/// Replaces the content of the directory `to` by that of `from`. Nothing else may change either of them. Does not
-/// write the copy to disk.
+/// Replaces the content of the directory `to` with a copy of `from`. Nothing else may change either directory
+/// meanwhile. Does not sync the copy to disk.
+///
+/// # Errors
+///
+/// - [`CopyError::NoSpace`] or [`CopyError::DiskFull`] if the copy does not fit on the disk.
+/// - [`CopyError::File`] if a file cannot be read or written, or `from` contains a mount point.
+/// - [`CopyError::Cancelled`] if `observer` cancels the copy.
+///
+/// The old content of `to` may then be lost.
 pub fn copy_tree(from: &Path, to: &Path, observer: &dyn Observer) -> Result<(), CopyError> {
     let root = open_root(from).map_err(CopyError::of_root)?;
     let scan = Scan::new(&root, &[], true, &|| check(observer, None))?;
+
+    // Empty the destination first, so that its space counts as available.
     let mut target = Target::new(to)?;
     for entry in fs::read_dir(to).and_then(Iterator::collect::<io::Result<Vec<_>>>).map_err(CopyError::of_root)? {
         check(observer, None)?;
@@ -42,6 +53,8 @@ pub fn copy_tree(from: &Path, to: &Path, observer: &dyn Observer) -> Result<(), 
         return Err(CopyError::NoSpace { needed, available });
     }
 
+    // Copy the entries in order. `dirs` has the directories that the target is in, which get their attributes at the
+    // end.
     let mut paths = Paths::default();
     let mut dirs: Vec<&Entry> = vec![&scan.tree[0]];
     let leave_to = |depth: usize, dirs: &mut Vec<&Entry>, target: &mut Target| {
@@ -69,7 +82,7 @@ pub fn copy_tree(from: &Path, to: &Path, observer: &dyn Observer) -> Result<(), 
     leave_to(0, &mut dirs, &mut target).map_err(CopyError::of_root)
 }
 
-/// A file whose ranges are copied, in ascending order.
+/// A file from which ranges are copied. The ranges must come in ascending order.
 pub(crate) struct Original {
     file: File,
     len: u64,
@@ -101,11 +114,13 @@ impl Original {
                 if observer.is_cancelled() {
                     return Err(io::Error::other("the copy was cancelled"));
                 }
-                let end = data.end.min(rest.start + COPY_LEN_MAX);
+                let end = data.end.min(rest.start + CLONE_LEN_MAX);
                 if sys::clone_range(&self.file, to, rest.start..end).is_ok() {
                     rest.start = end;
                     continue;
                 }
+
+                // The file system cannot clone this range, so copy its bytes.
                 let end = end.min(rest.start + BUFFER_BYTES);
                 to.write_all_at(self.reader.read(&self.file, rest.start..end)?, rest.start)?;
                 rest.start = end;

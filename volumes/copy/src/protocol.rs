@@ -1,4 +1,16 @@
-//! The messages between sender and receiver. Each has a length of four bytes in front of it.
+//! The messages between sender and receiver. Each message is encoded with bincode, and preceded by its length.
+//!
+//! ```text
+//! sender (Update)                          receiver (Listed)
+//! Begin ─────────────────────────────────▶
+//!       ◀───────────────────────────────── Tree, and maybe a listing    for each tree
+//! Pass ──────────────────────────────────▶                            ┐
+//!       ◀───────────────────────────────── Ready                      │ for each pass
+//! Enter, File, Data, Close, … Leave ─────▶                            │ through a tree
+//! Commit ────────────────────────────────▶                            │
+//!       ◀───────────────────────────────── Ready                      ┘
+//! Finish ────────────────────────────────▶
+//! ```
 //!
 //! Nodes of different versions exchange these messages. A change needs a new ALPN protocol.
 
@@ -17,9 +29,11 @@ use crate::blocks::BlockHash;
 use crate::error::CopyError;
 use crate::tree::Special;
 
-/// The highest length of a message. A longer one fails the copy.
+/// The length of the big-endian `u32` that precedes each message.
+const PREFIX_LEN: usize = size_of::<u32>();
+/// The maximum length of a message. A longer message fails the copy.
 const MESSAGE_LEN_MAX: usize = 1 << 20;
-/// The memory that a decoded message may need.
+/// The maximum memory for a decoded message. This keeps a hostile peer from causing a huge allocation.
 const DECODED_LEN_MAX: usize = 4 * MESSAGE_LEN_MAX;
 const BUFFER_LEN: usize = 64 << 10;
 /// The time after which a side sends its buffer, even if it is not full.
@@ -27,12 +41,12 @@ const FLUSH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A byte stream that one thread can read while another one writes.
 ///
-/// The implementation decides when a stall is an error. One direction can be idle for as long as the
-/// other one is busy.
+/// The implementation is responsible for timeouts. It must not time out while either direction is busy: one direction
+/// is often idle for a long time.
 pub trait Channel: Sync {
     fn read(&self, buffer: &mut [u8]) -> io::Result<usize>;
     fn write_all(&self, bytes: &[u8]) -> io::Result<()>;
-    /// Makes all current and later calls return.
+    /// Interrupts the calls that are blocked, and makes later calls return immediately.
     fn abort(&self);
 }
 
@@ -51,7 +65,7 @@ impl Channel for UnixStream {
     }
 }
 
-/// A file as a channel in one direction.
+/// A channel that reads or writes a file. Journals use it.
 pub(crate) struct FileChannel(pub(crate) File);
 
 impl Channel for FileChannel {
@@ -66,8 +80,8 @@ impl Channel for FileChannel {
     fn abort(&self) {}
 }
 
-/// A random name for the content of a tree after a pass. If both sides have the same one, the sender knows the
-/// receiver's files.
+/// A random ID for the content of a tree. Each pass creates a new token, and both sides store it. If their tokens are
+/// equal, the sender knows exactly what the receiver has, and needs no listing.
 pub(crate) type Token = u128;
 
 /// A message of the sender.
@@ -76,21 +90,24 @@ pub(crate) enum Update<'a> {
     /// The first message, with the token of each tree. The receiver answers with a [`Listed::Tree`] for each one.
     Begin {
         tokens: Vec<Option<Token>>,
-        /// Whether there is time for a full comparison.
+        /// Whether the receiver may start a full comparison. False while the writers are stopped.
         may_compare: bool,
     },
-    /// Starts a pass through one tree. The receiver answers if it has `growth` more bytes. The changed entries
-    /// follow, up to the `Leave` of the top directory.
+    /// Starts a pass through the tree with the index `tree`. The receiver answers `Ready` if it has room for `growth`
+    /// more bytes. The changed entries follow, up to the `Leave` of the top directory.
     Pass {
         tree: usize,
         growth: u64,
     },
+    /// Enters a subdirectory, and creates it if it is missing. The following names are relative to it.
     Enter {
         name: &'a [u8],
     },
+    /// Sets the attributes of the current directory, and returns to its parent.
     Leave {
         attributes: Attributes,
     },
+    /// Deletes a file, or a directory with its content.
     Remove {
         name: &'a [u8],
     },
@@ -99,7 +116,7 @@ pub(crate) enum Update<'a> {
         from: &'a [u8],
         to: &'a [u8],
     },
-    /// Starts a regular file.
+    /// Opens a regular file. The `Data` and `Hole` messages up to the next `Close` change its content.
     File {
         name: &'a [u8],
         len: u64,
@@ -110,30 +127,35 @@ pub(crate) enum Update<'a> {
         offset: u64,
         bytes: &'a [u8],
     },
+    /// Frees a range of the open file, which then reads as zeros.
     Hole(Range<u64>),
-    /// Stands for `Data` in a journal. The bytes are in the same file of the other copy.
+    /// Replaces `Data` in a journal, and is never sent. The bytes are in the copy that the journal belongs to.
     Copy(Range<u64>),
-    /// Ends a regular file.
+    /// Sets the length and the attributes of the open file, and closes it.
     Close {
         attributes: Attributes,
     },
+    /// Creates a symlink, FIFO, socket or device.
     Special {
         name: &'a [u8],
         kind: Special,
         attributes: Attributes,
     },
+    /// Creates a hard link to the file at `path`, which is relative to the top directory.
     Link {
         name: &'a [u8],
         path: &'a [u8],
     },
-    /// May come at any time after `Begin`. Also shows that the sender is alive.
+    /// Reports the progress, and shows that the sender is alive. May come at any time after `Begin`.
     Progress {
         done_bytes: u64,
         total_bytes: u64,
     },
     /// Ends a pass. The receiver writes its files to disk, stores the token, and answers.
     Commit(Token),
+    /// Ends a successful transfer.
     Finish(Report),
+    /// Ends the transfer with the sender's error. May come at any time.
     Failed {
         message: &'a str,
         is_temporary: bool,
@@ -157,14 +179,16 @@ pub struct Report {
 pub(crate) enum Listed {
     /// Shows that the receiver is alive.
     Busy,
-    /// The answer to `Pass` and `Commit`.
+    /// Confirms a `Pass` or a `Commit`.
     Ready,
+    /// The answer to `Begin` for one tree.
     Tree {
         /// Whether the receiver has the sender's token.
         is_known: bool,
-        /// Whether the entries follow, up to the `End` of the top directory. They do for each unknown tree.
+        /// Whether a listing follows, up to the `End` of the top directory. Always true if `is_known` is false.
         is_listed: bool,
     },
+    /// A directory. Its entries follow, up to an `End`.
     Directory(Vec<u8>),
     SmallFile {
         name: Vec<u8>,
@@ -181,8 +205,9 @@ pub(crate) enum Listed {
         offset: u64,
         hashes: Vec<BlockHash>,
     },
-    /// A special file, or a further name of a file.
+    /// A special file, or a hard link to a file that was already listed.
     Other(Vec<u8>),
+    /// Ends a directory or a large file.
     End,
 }
 
@@ -201,6 +226,7 @@ impl Read for ChannelReader<'_> {
 /// The receiving half of a channel.
 pub(crate) struct Input<'a> {
     reader: BufReader<ChannelReader<'a>>,
+    /// The buffer for the last message. Decoded messages borrow from it.
     message: Vec<u8>,
 }
 
@@ -209,12 +235,13 @@ impl<'a> Input<'a> {
         Self { reader: BufReader::with_capacity(BUFFER_LEN, ChannelReader(channel)), message: Vec::new() }
     }
 
+    /// Waits for the next message, and decodes it.
     pub(crate) fn next<'m, M: BorrowDecode<'m, ()>>(&'m mut self) -> Result<M, CopyError> {
         let lost = |error: io::Error| match error.kind() {
             io::ErrorKind::UnexpectedEof => CopyError::Stream(io::Error::other("the other side closed it")),
             _ => CopyError::Stream(error),
         };
-        let mut len = [0; 4];
+        let mut len = [0; PREFIX_LEN];
         self.reader.read_exact(&mut len).map_err(lost)?;
         let len = u32::from_be_bytes(len) as usize;
         if len > MESSAGE_LEN_MAX {
@@ -242,13 +269,14 @@ impl<'a> Output<'a> {
     /// Adds a message to the buffer, and sends the buffer if it is full.
     pub(crate) fn push(&mut self, message: &impl Encode) -> Result<(), CopyError> {
         let start = self.buffer.len();
-        self.buffer.extend([0; 4]);
+        self.buffer.extend([0; PREFIX_LEN]);
         let len = bincode::encode_into_std_write(message, &mut self.buffer, config()).expect("all messages encode");
-        self.buffer[start..start + 4].copy_from_slice(&u32::try_from(len).unwrap_or(u32::MAX).to_be_bytes());
+        let prefix = u32::try_from(len).unwrap_or(u32::MAX).to_be_bytes();
+        self.buffer[start..start + PREFIX_LEN].copy_from_slice(&prefix);
         if self.buffer.len() >= BUFFER_LEN { self.flush() } else { Ok(()) }
     }
 
-    /// Returns whether nothing has been sent for a while.
+    /// Returns whether nothing has been sent for [`FLUSH_INTERVAL`].
     pub(crate) fn is_due(&self) -> bool {
         self.flushed_at.elapsed() >= FLUSH_INTERVAL
     }

@@ -13,14 +13,23 @@ use crate::writers::{Observer, check};
 /// The result of a transfer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Received {
-    /// The number of bytes that differed, in all passes.
+    /// The number of bytes of file content that were received, in all passes.
     pub bytes: u64,
     pub report: Report,
 }
 
-/// Makes the directories equal to the sender's, in the same order, and writes them to disk.
+/// Makes each destination equal to the sender's directory at the same position, and writes it to disk.
 ///
-/// After an error, the directories may be incomplete. The next transfer then compares their content.
+/// # Errors
+///
+/// - [`CopyError::NoSpace`] or [`CopyError::DiskFull`] if the copy does not fit on the disk.
+/// - [`CopyError::File`] if a file cannot be written, or the sender names an invalid file.
+/// - [`CopyError::Stream`] if the connection is lost.
+/// - [`CopyError::Protocol`] if the sender's messages are invalid, or are for another number of directories.
+/// - [`CopyError::Other`] with the sender's message, if the sender fails.
+/// - [`CopyError::Cancelled`] if `observer` cancels the transfer.
+///
+/// The destinations may then be incomplete. The next transfer compares their content, and repairs them.
 pub fn receive(
     channel: &dyn Channel,
     destinations: &[Destination],
@@ -28,20 +37,7 @@ pub fn receive(
 ) -> Result<Received, CopyError> {
     let mut input = Input::new(channel);
     let mut output = Output::new(channel);
-    let (tokens, may_compare) = match input.next()? {
-        Update::Begin { tokens, may_compare } if tokens.len() == destinations.len() => (tokens, may_compare),
-        other => return Err(unexpected(&other)),
-    };
-    let mut replicas = Vec::new();
-    for (destination, offered) in destinations.iter().zip(tokens) {
-        let mut replica = Replica::open(destination, offered, &Heartbeat(Mutex::new(&mut output), observer))?;
-        let is_listed = replica.choose_listing(offered, may_compare);
-        output.push(&Listed::Tree { is_known: replica.has(offered), is_listed })?;
-        if is_listed {
-            list(&destination.copy.dir, &mut output, observer).map_err(|error| reason(error, &mut input))?;
-        }
-        replicas.push(replica);
-    }
+    let mut replicas = begin(destinations, &mut input, &mut output, observer)?;
 
     let mut bytes = 0;
     loop {
@@ -56,14 +52,19 @@ pub fn receive(
                 if growth > available {
                     return Err(CopyError::NoSpace { needed: growth, available });
                 }
+                // The first `Ready` accepts the pass. The second confirms that the pass is on disk.
                 output.push(&Listed::Ready)?;
                 output.flush()?;
                 bytes += replicas[tree].apply(&mut input, read_commit, observer)?;
                 output.push(&Listed::Ready)?;
             }
+            // A sender must not declare a copy finished that it has never filled.
             Update::Finish(mut report) if replicas.iter().all(Replica::is_complete) => {
+                // The report is shown to people, and the sender is not trusted.
                 report.differences.resize(replicas.len(), None);
-                report.differences.iter_mut().flatten().for_each(|path| *path = sanitize(path));
+                for path in report.differences.iter_mut().flatten() {
+                    *path = sanitize(path);
+                }
                 return Ok(Received { bytes, report });
             }
             other => return Err(unexpected(&other)),
@@ -71,6 +72,34 @@ pub fn receive(
     }
 }
 
+/// Reads the sender's first message, opens the copies, and tells the sender what each copy contains.
+fn begin<'a>(
+    destinations: &'a [Destination],
+    input: &mut Input<'_>,
+    output: &mut Output<'_>,
+    observer: &dyn Observer,
+) -> Result<Vec<Replica<'a>>, CopyError> {
+    let (tokens, may_compare) = match input.next()? {
+        Update::Begin { tokens, may_compare } if tokens.len() == destinations.len() => (tokens, may_compare),
+        other => return Err(unexpected(&other)),
+    };
+    let mut replicas = Vec::new();
+    for (destination, sender_token) in destinations.iter().zip(tokens) {
+        // Catching up with a standby copy can take long.
+        let heartbeat = Heartbeat { output: Mutex::new(&mut *output), observer };
+        let mut replica = Replica::open(destination, sender_token, &heartbeat)?;
+
+        let is_listed = replica.choose_listing(sender_token, may_compare);
+        output.push(&Listed::Tree { is_known: replica.has(sender_token), is_listed })?;
+        if is_listed {
+            list(&destination.copy.dir, output, observer).map_err(|error| prefer_senders_error(error, input))?;
+        }
+        replicas.push(replica);
+    }
+    Ok(replicas)
+}
+
+/// Waits for the `Commit` that ends a pass, and returns its token.
 fn read_commit(input: &mut Input<'_>) -> Result<Token, CopyError> {
     loop {
         match input.next()? {
@@ -81,8 +110,9 @@ fn read_commit(input: &mut Input<'_>) -> Result<Token, CopyError> {
     }
 }
 
-/// Returns the sender's reason if it has closed the channel, and otherwise `error`.
-fn reason(error: CopyError, input: &mut Input<'_>) -> CopyError {
+/// Replaces the error of a lost connection by the sender's own error, if the sender sent one before it closed the
+/// channel.
+fn prefer_senders_error(error: CopyError, input: &mut Input<'_>) -> CopyError {
     if matches!(error, CopyError::Stream(_))
         && let Ok(update @ Update::Failed { .. }) = input.next()
     {
@@ -91,18 +121,21 @@ fn reason(error: CopyError, input: &mut Input<'_>) -> CopyError {
     error
 }
 
-/// An observer that shows the waiting sender that the receiver still works.
-struct Heartbeat<'a, 'o>(Mutex<&'a mut Output<'o>>, &'a dyn Observer);
+/// An observer that sends `Busy` during its checks for cancellation, so that the waiting sender does not time out.
+struct Heartbeat<'a, 'o> {
+    output: Mutex<&'a mut Output<'o>>,
+    observer: &'a dyn Observer,
+}
 
 impl Observer for Heartbeat<'_, '_> {
     fn is_cancelled(&self) -> bool {
-        if let Ok(mut output) = self.0.try_lock()
+        if let Ok(mut output) = self.output.try_lock()
             && output.is_due()
         {
-            // The next message fails in the same way.
+            // Ignoring an error is safe: the next message fails in the same way.
             drop(output.push(&Listed::Busy).and_then(|()| output.flush()));
         }
-        self.1.is_cancelled()
+        self.observer.is_cancelled()
     }
 
     fn set_progress(&self, _: u64, _: u64) {}

@@ -1,4 +1,4 @@
-//! Keeps a copy from filling the receiver's disk.
+//! Checks the free space of a disk, so that copies, clones and staged data never fill it.
 
 use std::fs::File;
 use std::io;
@@ -16,17 +16,20 @@ const RESERVE_BYTES_MAX: u64 = 1 << 30;
 const RESERVE_INODES_MAX: u64 = 50_000;
 /// The share of free space below which no clones are kept.
 const SCARCE_PERCENT: u64 = 15;
-/// The share below which not even a running pass may have clones. The service needs the rest.
+/// The share of free space below which even a running pass loses its clones.
 const CRITICAL_PERCENT: u64 = 7;
-/// The hashes of a directory need a 500th of its size. This leaves room for twice as much.
+/// A tracker's state is assumed to need this fraction of the disk. The hashes take a 500th of the data; this allows for
+/// twice as much.
 const STATE_DIVISOR: u64 = 250;
 /// The number of written bytes after which the free space is checked again.
 const CHECK_INTERVAL_BYTES: u64 = 1 << 20;
 
 /// The free space for one directory.
 pub(crate) struct Space {
-    /// A directory on the same file system. Within a project quota, the kernel only reports the quota.
+    /// The parent directory, if it is on the same file system. The directory itself may have a project quota, and
+    /// `statvfs` would then report the quota instead of the disk.
     outside: File,
+    /// The number of bytes that were charged since the last check.
     unchecked_bytes: u64,
 }
 
@@ -61,12 +64,17 @@ fn available(stats: &Statvfs) -> u64 {
     stats.blocks_available().saturating_mul(stats.fragment_size()).saturating_sub(reserve)
 }
 
-/// Returns whether so little of a directory's file system is free that clones should not keep old blocks.
+/// Returns whether less than 15 % of a directory's file system is free. Clones should then be deleted, because they
+/// keep overwritten blocks allocated.
+///
+/// # Errors
+///
+/// Fails if `dir` does not exist, or its file system cannot be queried.
 pub fn is_scarce(dir: &Path) -> io::Result<bool> {
     has_less_free(dir, SCARCE_PERCENT)
 }
 
-/// Returns whether so little is free that there must be no clones at all.
+/// Returns whether less than [`CRITICAL_PERCENT`] of a directory's file system is free.
 pub(crate) fn is_critical(dir: &Path) -> io::Result<bool> {
     has_less_free(dir, CRITICAL_PERCENT)
 }
@@ -77,6 +85,10 @@ fn has_less_free(dir: &Path, percent: u64) -> io::Result<bool> {
 }
 
 /// Returns whether a directory's file system may have no room for a [`TrackedDir::state`](crate::TrackedDir::state).
+///
+/// # Errors
+///
+/// Fails if `dir` does not exist, or its file system cannot be queried.
 pub fn is_full(dir: &Path) -> io::Result<bool> {
     let stats = statvfs(dir)?;
     let lacks_inodes = stats.files_available() < stats.files() / STATE_DIVISOR;

@@ -1,4 +1,4 @@
-//! Keeps the parts of files that have changed, from the pause until the consumer has got them.
+//! Keeps the changed parts of files that cannot be cloned, from the pause until the consumer has got them.
 
 use std::fs::File;
 use std::ops::Range;
@@ -13,9 +13,10 @@ use crate::error::CopyError;
 use crate::inode::create_unnamed;
 use crate::space::Space;
 
-/// The number of bytes that stay in memory. Further ones go to a file.
+/// The number of staged bytes that stay in memory. The rest goes to a temporary file.
 const MEMORY_MAX: u64 = if cfg!(test) { 1 << 20 } else { 64 << 20 };
 
+/// A [`Part`] that was set aside. `offset` is its position in the original file, and `place` in the temporary file.
 #[derive(Debug)]
 pub(crate) enum StagedPart {
     InMemory { offset: u64, bytes: Vec<u8> },
@@ -23,17 +24,18 @@ pub(crate) enum StagedPart {
     Hole(Range<u64>),
 }
 
-/// The staged parts of all files of a pass. Its file has no name, so not even a crash leaves it behind.
+/// The staged parts of all files of a pass. The temporary file has no name, so not even a crash leaves it behind.
 #[derive(Default)]
 pub(crate) struct Staging {
+    /// The number of bytes that were staged so far. They stay in memory until this exceeds [`MEMORY_MAX`].
     memory: AtomicU64,
     file: OnceLock<File>,
-    /// The length of the file, and the free space for it.
+    /// The length of the temporary file, and the free space of its disk. The space is `None` until the file exists.
     end: Mutex<(u64, Option<Space>)>,
 }
 
 impl Staging {
-    /// Keeps a part. `dir` is the directory for the file.
+    /// Stages a part. `dir` is the directory for the temporary file.
     pub(crate) fn add(&self, part: Part<'_>, dir: &Path) -> Result<StagedPart, CopyError> {
         let (offset, bytes) = match part {
             Part::Data { offset, bytes } => (offset, bytes),
@@ -51,6 +53,8 @@ impl Staging {
         write().map_err(|error| if matches!(error, CopyError::DiskFull) { CopyError::StagingFull } else { error })
     }
 
+    /// Reserves `len` bytes at the end of the temporary file, and returns their offset. The first call creates the
+    /// file.
     fn reserve(&self, len: u64, dir: &Path) -> Result<u64, CopyError> {
         let (end, space) = &mut *self.end.lock().expect("no thread panics while holding the lock");
         let space = match space {
@@ -70,6 +74,7 @@ impl Staging {
         self.file.get().expect("the first reservation creates the file")
     }
 
+    /// Returns a staged part. A part from the temporary file is read into the buffer of `reader`.
     pub(crate) fn get<'a>(&self, part: &'a StagedPart, reader: &'a mut BlockReader) -> Result<Part<'a>, CopyError> {
         Ok(match part {
             StagedPart::InMemory { offset, bytes } => Part::Data { offset: *offset, bytes },

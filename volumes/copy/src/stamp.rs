@@ -1,13 +1,14 @@
 //! Decides whether a file is unchanged, without reading it.
 //!
-//! No program can set a file's change time (ctime). An equal [`Stamp`] therefore shows that a file is unchanged, if
-//! the earlier stamp was *settled*: if each later write must change it. That needs all of these:
+//! A [`Stamp`] contains the file's change time (ctime), which the kernel updates at a write, and which no program can
+//! set. But some writes leave the time as it is. An equal stamp therefore only proves that a file is unchanged if the
+//! earlier stamp was *settled*. A stamp is settled if all of this is true:
 //!
-//! - The file system is one that sets the time for each kind of write. On tmpfs, a write through `mmap` may not.
-//! - The time was older than [`MARGIN`] when the scan began. A second write in the same tick of the kernel's clock
-//!   gets the same time.
+//! - The file system is ext4, XFS or Btrfs. On others, such as tmpfs, a write through `mmap` may not update the time.
+//! - The change time was older than [`MARGIN`] when the scan began. Two writes in the same tick of the kernel's clock
+//!   get the same time.
 //! - The file was [flushed](flush) before it was read.
-//! - The [`Epoch`] is the same, and the clock was not set back.
+//! - Since then, the [`Epoch`] has not changed, and the clock was not set back.
 
 use std::fs::{self, File, Metadata};
 use std::io;
@@ -24,6 +25,7 @@ use crate::sys;
 /// asynchronous direct write arrives after its time was set.
 pub(crate) const MARGIN: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 1000 });
 
+// The types of file systems in `statfs` (`linux/magic.h`).
 const EXT4_MAGIC: u32 = 0xef53;
 const XFS_MAGIC: u32 = 0x5846_5342;
 const BTRFS_MAGIC: u32 = 0x9123_683e;
@@ -41,7 +43,7 @@ pub(crate) struct Stamp {
     pub(crate) id: InodeId,
     pub(crate) len: u64,
     pub(crate) links: u64,
-    /// Seconds and nanoseconds.
+    /// The change time, as seconds and nanoseconds since 1970.
     changed: (i64, i64),
 }
 
@@ -50,7 +52,7 @@ impl Stamp {
         Self { id: id_of(meta), len: meta.len(), links: meta.nlink(), changed: (meta.ctime(), meta.ctime_nsec()) }
     }
 
-    #[allow(clippy::unnecessary_cast, reason = "the type of the number of links depends on the processor")]
+    #[allow(clippy::unnecessary_cast, reason = "the type of the number of links depends on the CPU architecture")]
     pub(crate) const fn of_stat(stat: &FileStat) -> Self {
         Self {
             id: (stat.st_dev, stat.st_ino),
@@ -60,12 +62,14 @@ impl Stamp {
         }
     }
 
-    /// Returns whether the file had last changed at least [`MARGIN`] before `time`. Returns false if its file
-    /// system only stores whole seconds.
+    /// Returns whether the file last changed more than [`MARGIN`] before `time`.
     pub(crate) fn is_older_than(&self, time: SystemTime) -> bool {
-        let (Ok(seconds), Ok(nanos @ 1..)) = (u64::try_from(self.changed.0), u32::try_from(self.changed.1)) else {
+        let (seconds, nanos) = self.changed;
+        // The file system probably stores only whole seconds, so a later write could get the same time.
+        if nanos == 0 {
             return false;
-        };
+        }
+        let (Ok(seconds), Ok(nanos)) = (u64::try_from(seconds), u32::try_from(nanos)) else { return false };
         let since_1970 = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         Duration::new(seconds, nanos).saturating_add(MARGIN) < since_1970
     }
@@ -73,21 +77,22 @@ impl Stamp {
 
 /// Waits for the writes that are in progress, and makes the next write through `mmap` change the file's stamp.
 pub(crate) fn flush(file: &File) -> io::Result<()> {
-    // A long `write` sets the time at its start, and holds the inode's lock until its end. On ext4 and Btrfs,
-    // this search waits for that lock. On XFS, the first read does. The results do not matter.
+    // A long `write` sets the time when it starts, and holds the inode's lock until it ends. The next two calls only
+    // serve to wait for that lock: `lseek` takes it on ext4 and Btrfs, and `pread` on XFS.
     let _ = lseek(file, 0, Whence::SeekData);
     let _ = nix::sys::uio::pread(file, &mut [0], 0);
-    // The kernel only notices the first write to a clean page.
+
+    // A write through `mmap` only updates the time if the page was clean, so make all pages clean.
     sys::write_back(file)
 }
 
 /// The kinds of file systems, by what they can do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FileSystem {
-    /// Stamps cannot be trusted.
+    /// A file system whose stamps cannot be trusted.
     Other,
     Ext4,
-    /// XFS or Btrfs. They may be able to clone files.
+    /// XFS or Btrfs, which can usually clone files.
     Cloning,
 }
 
@@ -101,10 +106,10 @@ impl FileSystem {
     }
 }
 
-/// A directory, for as long as its file system stays mounted.
+/// The identity of a directory. It changes when the directory is replaced, or its file system is mounted again.
 ///
-/// After a power cut, a file may have new data and an old change time. Nothing that is remembered about a directory
-/// therefore outlasts its epoch or the [`boot_id`], and none of it has to be written to disk.
+/// After a power cut, a file may have new data and an old change time. So a tracker discards its state when the epoch
+/// or the [`boot_id`] changes. For the same reason, the state never needs an `fsync`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Epoch {
     mount: u64,
@@ -123,7 +128,7 @@ impl Epoch {
     }
 }
 
-/// Returns a text that changes whenever the host starts.
+/// Returns the UUID that the kernel generates at each boot.
 pub(crate) fn boot_id() -> io::Result<[u8; 36]> {
     let text = fs::read("/proc/sys/kernel/random/boot_id")?;
     text.first_chunk().copied().ok_or_else(|| io::Error::other("the boot ID is too short"))
@@ -136,9 +141,10 @@ mod tests {
     #[test]
     fn recent_future_and_coarse_times_are_not_trusted() {
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1000);
-        let cases = [((990, 1), true), ((999, 999_000_000), false), ((1010, 1), false), ((990, 0), false)];
-        for (changed, expected) in cases {
-            assert_eq!(Stamp { changed, ..Stamp::default() }.is_older_than(now), expected, "{changed:?}");
-        }
+        let is_trusted = |seconds, nanos| Stamp { changed: (seconds, nanos), ..Stamp::default() }.is_older_than(now);
+        assert!(is_trusted(990, 1), "ten seconds ago");
+        assert!(!is_trusted(999, 999_000_000), "a millisecond ago");
+        assert!(!is_trusted(1010, 1), "in the future");
+        assert!(!is_trusted(990, 0), "whole seconds");
     }
 }

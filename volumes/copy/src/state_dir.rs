@@ -1,4 +1,11 @@
-//! The files in which a tracker remembers a directory, also across restarts of the daemon.
+//! Stores the state of a tracker in a directory, so that it survives a restart of the daemon, but not of the host.
+//!
+//! | file | content |
+//! | --- | --- |
+//! | `manifest` | the tree that the consumer has |
+//! | `clones/N` | the clone of the large file with the number N |
+//! | `tables/N` | the hashes of the consumer's blocks of that file |
+//! | `unsaved` | nothing; exists while the clones may be newer than the manifest |
 
 use std::collections::HashSet;
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
@@ -14,12 +21,10 @@ use crate::error::CopyError;
 use crate::space::{is_critical, is_scarce};
 use crate::writers::{Observer, check};
 
-/// The number at the start of each saved file. A file with another one is ignored.
+/// The version number at the start of each saved file. A file with another version is ignored.
 const FORMAT: u32 = 1;
 const MANIFEST: &str = "manifest";
-/// A file that exists while the clones may be newer than the manifest.
 const UNSAVED: &str = "unsaved";
-/// The directories with a file for each large file, named by its number.
 const CLONES: &str = "clones";
 const TABLES: &str = "tables";
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -68,16 +73,18 @@ impl StateDir {
         remove(&self.path.join(UNSAVED))
     }
 
-    /// Must be called before a clone changes.
+    /// Makes [`load`](Self::load) delete the clones, unless [`save`](Self::save) comes first. Must be called before a
+    /// clone changes.
     pub(crate) fn mark_unsaved(&self) -> io::Result<()> {
         File::create(self.path.join(UNSAVED)).map(drop)
     }
 
-    /// Must be called before a table changes.
+    /// Deletes the manifest, which invalidates the tables too. Must be called before a table changes.
     pub(crate) fn delete_manifest(&self) -> io::Result<()> {
         remove(&self.path.join(MANIFEST))
     }
 
+    /// Deletes the manifest, the clones and the tables.
     pub(crate) fn clear(&self) -> io::Result<()> {
         self.delete_manifest()?;
         [CLONES, TABLES].iter().try_for_each(|name| self.retain(name, &HashSet::new()))
@@ -98,6 +105,7 @@ impl StateDir {
         fs::rename(&path, path.with_extension("retired")).or_else(|_| remove(&path))
     }
 
+    /// Deletes all files in the subdirectory `dir`, except those that are named after one of `numbers`.
     fn retain(&self, dir: &str, numbers: &HashSet<u64>) -> io::Result<()> {
         for entry in fs::read_dir(self.path.join(dir))? {
             let entry = entry?;
@@ -114,13 +122,18 @@ impl StateDir {
         open(&self.path.join(CLONES).join(number.to_string()), may_create)
     }
 
-    /// Like [`clone_of`](Self::clone_of), for the table.
+    /// Opens the table of a large file. A missing table is created empty if `may_create` is set.
     pub(crate) fn table_of(&self, number: u64, may_create: bool) -> io::Result<BlockTable> {
         open(&self.path.join(TABLES).join(number.to_string()), may_create).map(BlockTable)
     }
 }
 
-/// Deletes the state in a [`TrackedDir::state`](crate::TrackedDir::state), unless a tracker uses it.
+/// Deletes the directory [`TrackedDir::state`](crate::TrackedDir::state). Does nothing if it is missing, or if a
+/// tracker is using it.
+///
+/// # Errors
+///
+/// Fails if the directory cannot be locked or deleted.
 pub fn forget(state: &Path) -> io::Result<()> {
     match StateDir::try_lock(state) {
         Ok(Some(dir)) => dir.delete_manifest().and_then(|()| skep_host_files::removal::remove_tree(state)),
@@ -129,9 +142,14 @@ pub fn forget(state: &Path) -> io::Result<()> {
     }
 }
 
-/// Deletes the clones in a [`TrackedDir::state`](crate::TrackedDir::state) if the disk is getting full. A clone
-/// takes as much space as was overwritten since its last pass. If the disk is almost full, this also takes the clones
-/// from a running pass, which may then fail.
+/// Deletes the clones in a [`TrackedDir::state`](crate::TrackedDir::state) if less than 15 % of the disk is free. A
+/// clone occupies as much space as was overwritten in its file since the last pass.
+///
+/// A running pass keeps its clones until less than 7 % is free. Then it loses them too, and may fail.
+///
+/// # Errors
+///
+/// Fails if the free space cannot be read, or a clone cannot be deleted.
 pub fn free_clones(state: &Path) -> io::Result<()> {
     if !state.join(CLONES).exists() || !is_scarce(state)? {
         return Ok(());
@@ -155,7 +173,7 @@ pub(crate) fn remove(path: &Path) -> io::Result<()> {
     fs::remove_file(path).or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
-/// Replaces a file atomically, but does not write it to disk. The value is only valid until the host restarts.
+/// Replaces a file atomically, without an `fsync`. [`load`] ignores the file after the host has restarted.
 pub(crate) fn save(path: &Path, value: &impl Encode) -> io::Result<()> {
     let temporary = path.with_extension("new");
     let mut writer = BufWriter::new(File::create(&temporary)?);
@@ -166,7 +184,8 @@ pub(crate) fn save(path: &Path, value: &impl Encode) -> io::Result<()> {
     fs::rename(temporary, path)
 }
 
-/// Returns the value that was saved since the host has started. An older file may have any content.
+/// Returns the value that [`save`] has stored. Returns `None` if the file is missing or unreadable, or is from before
+/// the last boot: a power cut may have damaged such a file.
 pub(crate) fn load<T: Decode<()>>(path: &Path) -> Option<T> {
     let config = bincode::config::standard();
     let mut reader = BufReader::new(File::open(path).ok()?);

@@ -15,8 +15,9 @@ const FIEMAP_FLAG_SYNC: u32 = 1;
 const EXTENTS_PER_CALL: usize = 512;
 /// `FS_NOCOW_FL`: Btrfs overwrites the blocks of this file, unless they are shared.
 const NO_COPY_ON_WRITE: libc::c_int = 0x80_0000;
-/// `STATX_MNT_ID` and `STATX_MNT_ID_UNIQUE`, and the position of the result in `struct statx`.
+/// `STATX_MNT_ID | STATX_MNT_ID_UNIQUE`. The kernel returns the unique ID if it has one.
 const STATX_MOUNT_ID: libc::c_uint = 0x1000 | 0x4000;
+/// The position of `stx_mnt_id` in `struct statx` (`linux/stat.h`), in units of `u64`.
 const STATX_MOUNT_ID_INDEX: usize = 18;
 
 /// A `struct fiemap_extent`. Positions and lengths are in bytes.
@@ -85,7 +86,7 @@ pub(crate) fn match_copy_on_write(from: &File, to: &File) -> io::Result<()> {
         check(unsafe { libc::ioctl(file.as_raw_fd(), libc::FS_IOC_GETFLAGS, &raw mut flags) }).map(|()| flags)
     };
     let before = flags_of(to)?;
-    let flags = before & !NO_COPY_ON_WRITE | flags_of(from)? & NO_COPY_ON_WRITE;
+    let flags = (before & !NO_COPY_ON_WRITE) | (flags_of(from)? & NO_COPY_ON_WRITE);
     if flags == before {
         return Ok(());
     }

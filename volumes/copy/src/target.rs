@@ -23,7 +23,7 @@ use crate::inode::{Inode, open_root};
 use crate::stamp::id_of;
 use crate::tree::Special;
 
-/// One pass through the receiver's tree. It only touches the entries that it is told about.
+/// A position in the receiver's tree, with the operations that change the entries there.
 pub(crate) struct Target {
     root: File,
     cursor: Cursor,
@@ -36,7 +36,7 @@ impl Target {
         Ok(Self { root: open_root(root).map_err(CopyError::of_root)?, cursor })
     }
 
-    /// Returns the path of the last entry.
+    /// Returns the path of the entry that the last operation named.
     pub(crate) fn path(&self) -> Vec<u8> {
         self.cursor.path()
     }
@@ -50,6 +50,7 @@ impl Target {
         self.cursor.error(cause)
     }
 
+    /// Enters a subdirectory. Creates it first if it is missing, or if another kind of file has its name.
     pub(crate) fn enter(&mut self, name: &[u8]) -> io::Result<()> {
         let inode = match self.keep_if(name, |inode| inode.meta.is_dir())? {
             Some(inode) => inode,
@@ -61,29 +62,31 @@ impl Target {
         self.cursor.enter(inode.open()?)
     }
 
-    /// Finishes the current directory. Returns it if it has changed.
+    /// Sets the attributes of the current directory, and returns to its parent. Returns the directory if its attributes
+    /// differed, in which case it needs a sync.
     pub(crate) fn leave(&mut self, attributes: &Attributes) -> io::Result<Option<File>> {
         let dir = self.cursor.leave()?.ok_or(io::ErrorKind::NotFound)?;
-        // Adding or deleting an entry has changed the directory's modification time.
+        // This also notices added and deleted entries, because they change the modification time.
         Ok(attributes.apply(&dir)?.then_some(dir))
     }
 
-    /// Opens a regular file for writing. Keeps the first `kept` bytes of the existing one, or else creates a new one.
+    /// Opens a regular file for writing, and truncates it to `kept` bytes. With `None`, replaces it with a new file.
     pub(crate) fn open_file(&mut self, name: &[u8], kept: Option<u64>) -> io::Result<File> {
-        match (self.keep_if(name, |inode| kept.is_some() && inode.meta.is_file())?, kept) {
-            (Some(inode), Some(kept)) if inode.meta.len() >= kept => {
-                let file = inode.open_for_writing()?;
-                if inode.meta.len() > kept {
-                    file.set_len(kept)?;
-                }
-                Ok(file)
-            }
-            (_, None) => {
-                let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC;
-                Ok(openat(self.dir()?, name, flags, Mode::S_IRUSR | Mode::S_IWUSR)?.into())
-            }
-            (_, Some(_)) => Err(io::Error::other("something else has changed it in the copy")),
+        let Some(kept) = kept else {
+            self.ensure_removed(name)?;
+            let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC;
+            return Ok(openat(self.dir()?, name, flags, Mode::S_IRUSR | Mode::S_IWUSR)?.into());
+        };
+        let existing = self.keep_if(name, |inode| inode.meta.is_file())?;
+        let Some(inode) = existing.filter(|inode| inode.meta.len() >= kept) else {
+            // The sender relies on data that the copy does not have.
+            return Err(io::Error::other("something else has changed it in the copy"));
+        };
+        let file = inode.open_for_writing()?;
+        if inode.meta.len() > kept {
+            file.set_len(kept)?;
         }
+        Ok(file)
     }
 
     /// Deletes an entry with everything in it, if it exists.
@@ -96,9 +99,9 @@ impl Target {
         Ok(renameat(self.dir()?, from, self.dir()?, validate(to)?)?)
     }
 
-    /// Ensures that a file without data exists. Returns whether that has changed anything.
+    /// Ensures that a special file exists with these attributes. Returns whether anything has changed.
     pub(crate) fn ensure_special(&mut self, name: &[u8], kind: &Special, attributes: &Attributes) -> io::Result<bool> {
-        // The sender's file may no longer be linked to the same names.
+        // Replace a file that has hard links, because the sender's file may no longer have the same ones.
         let is_same = |inode: &Inode| inode.meta.nlink() == 1 && inode.special().is_ok_and(|found| found == *kind);
         if let Some(inode) = self.keep_if(name, is_same)? {
             return attributes.apply(&inode.handle);
@@ -116,6 +119,7 @@ impl Target {
 
     /// Ensures that `name` is a hard link to the file at `path`. Returns whether it was created.
     pub(crate) fn ensure_link(&mut self, name: &[u8], path: &[u8]) -> io::Result<bool> {
+        // Resolve the path one name at a time, so that neither a symlink nor `..` can lead out of the tree.
         let mut parts = path.split(|&byte| byte == b'/');
         let last = validate(parts.next_back().unwrap_or_default())?;
         let mut parent = self.root.try_clone()?;
@@ -124,6 +128,8 @@ impl Target {
             parent = inode.ok_or(io::ErrorKind::NotADirectory)?.handle;
         }
         let original = Inode::find(&parent, last)?.ok_or(io::ErrorKind::NotFound)?;
+
+        // Keep the name if it already is a link to that file.
         if self.keep_if(name, |inode| id_of(&inode.meta) == id_of(&original.meta))?.is_some() {
             return Ok(false);
         }
@@ -131,7 +137,8 @@ impl Target {
         Ok(true)
     }
 
-    /// Moves to `name`. Returns the existing entry if `is_usable` accepts it, and otherwise deletes it.
+    /// Validates `name`, and makes it the current entry. Returns the existing file if `is_usable` accepts it, and
+    /// otherwise deletes the file.
     fn keep_if(&mut self, name: &[u8], is_usable: impl FnOnce(&Inode) -> bool) -> io::Result<Option<Inode>> {
         self.cursor.visit(validate(name)?);
         let Some(inode) = Inode::find(self.dir()?, name)? else { return Ok(None) };
@@ -154,6 +161,7 @@ impl Target {
     }
 }
 
+/// Fails unless `name` is a single component of a path, other than `.` and `..`.
 fn validate(name: &[u8]) -> io::Result<&[u8]> {
     let is_plain = !matches!(name, b"" | b"." | b"..") && !name.contains(&b'/') && !name.contains(&0);
     if is_plain && name.len() <= libc::NAME_MAX as usize {

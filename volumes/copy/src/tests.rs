@@ -1,7 +1,13 @@
-//! Transfers between directories of this host.
+//! Tests of transfers between two directories on this host.
+//!
+//! Each test changes the source of a [`Pair`], and calls [`Pair::update`], which runs a transfer and asserts that the
+//! copy equals the source. `Pair::new` uses tmpfs, which has neither reliable stamps nor clones. [`on_each`] runs a
+//! test on real file systems instead, and needs root.
 
 mod costs;
 mod faults;
+mod hostile_sender;
+mod random_changes;
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
@@ -11,21 +17,21 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _, lch
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use nix::fcntl::{OFlag, openat};
 use nix::sys::stat::{self, SFlag, mkdirat, mknod};
-use proptest::prelude::*;
 use skep_host_files::removal::remove_tree;
 use skep_test_support::is_root;
 
-use crate::attributes::Attributes;
 use crate::blocks::BLOCK_BYTES;
 use crate::fuzz::Recorded;
 use crate::protocol::Update;
-use crate::{CopyError, Destination, Hold, Mode, Observer, Received, Report, Special, TrackedDir, Writers};
+use crate::{CopyError, Destination, Hold, Mode, Observer, Received, TrackedDir, Writers};
 
+const MIB: u64 = 1 << 20;
+
+/// An observer that never cancels.
 pub(crate) struct Quiet;
 
 impl Observer for Quiet {
@@ -47,18 +53,23 @@ pub(crate) fn first_pass() -> Vec<Update<'static>> {
     vec![Update::Begin { tokens: vec![None], may_compare: true }, Update::Pass { tree: 0, growth: 0 }]
 }
 
+/// The duration that [`Scripted`] writers report for each pause.
 const PAUSE: Duration = Duration::from_millis(7);
 
-/// Writers that make a last change before they are held, and another one right afterwards.
+/// Writers that follow a script around their pause.
 struct Scripted<'a> {
+    /// Runs just before the pause. The copy must contain its changes.
     before: &'a (dyn Fn() + Sync),
+    /// Runs just after the pause. The copy must not contain its changes.
     after: &'a (dyn Fn() + Sync),
+    /// Whether the pause ends with [`CopyError::PauseExceeded`].
     exceeds_limit: bool,
 }
 
 impl Scripted<'_> {
     const IDLE: Self = Self { before: &|| {}, after: &|| {}, exceeds_limit: false };
 
+    /// Returns the mode that freezes these writers, with a limit that no test reaches.
     fn frozen(&self) -> Mode<'_> {
         Mode::Frozen { writers: self, limit: Duration::from_secs(600) }
     }
@@ -85,6 +96,7 @@ impl Hold for &Scripted<'_> {
 /// An empty source and its copies, in a temporary directory.
 struct Pair {
     parent: tempfile::TempDir,
+    /// The source directory: short for `source.dir`.
     from: PathBuf,
     source: TrackedDir,
     to: Destination,
@@ -103,8 +115,9 @@ impl Pair {
         Self { parent, source: tracked(&from), from, to: Destination { copy: tracked(&to), standby: None } }
     }
 
-    /// Makes the copy the standby copy, and the former one the next destination, as the leader does.
-    fn swap(&mut self) {
+    /// Swaps the destination and the standby copy, as the leader does after each update of a standby. The first call
+    /// creates the second copy.
+    fn swap_copies(&mut self) {
         let spare = self.to.standby.take().unwrap_or_else(|| {
             fs::create_dir(self.parent.path().join("spare")).unwrap();
             tracked(&self.parent.path().join("spare"))
@@ -112,11 +125,12 @@ impl Pair {
         self.to.standby = Some(std::mem::replace(&mut self.to.copy, spare));
     }
 
-    fn transfer(&self, mode: Mode<'_>, rate: u64) -> Result<Received, CopyError> {
-        self.transfer_with(mode, rate, &Quiet)
+    /// Runs a transfer, and returns the receiver's result.
+    fn transfer(&self, mode: Mode<'_>) -> Result<Received, CopyError> {
+        self.transfer_with(mode, 0, &Quiet)
     }
 
-    /// `observer` is that of the receiver.
+    /// Runs a transfer with a limit in bytes per second, and with an observer for the receiver.
     fn transfer_with(&self, mode: Mode<'_>, rate: u64, observer: &dyn Observer) -> Result<Received, CopyError> {
         let (sending, receiving) = UnixStream::pair().unwrap();
         std::thread::scope(|scope| {
@@ -127,15 +141,28 @@ impl Pair {
         })
     }
 
+    /// Runs the receiver against a fake sender, which sends `updates` and then closes the connection.
+    fn receive_recorded(&self, updates: &[Update<'_>]) -> Result<Received, CopyError> {
+        crate::receive(&Recorded::new(updates, []), std::slice::from_ref(&self.to), &Quiet)
+    }
+
+    /// Creates or replaces a file of the source with `len` random bytes, and opens it.
+    fn create_file(&self, name: &str, len: u64) -> File {
+        let path = self.from.join(name);
+        fs::write(&path, noise(len as usize)).unwrap();
+        File::options().read(true).write(true).open(path).unwrap()
+    }
+
     #[track_caller]
     fn assert_equal(&self) {
         assert_eq!(describe(&self.to.copy.dir), describe(&self.from));
     }
 
-    /// Runs a transfer, and compares the trees. Returns the number of bytes that were sent.
+    /// Runs a transfer with a pause, and asserts that the copy equals the source. Returns the number of bytes of
+    /// content that were sent.
     #[track_caller]
-    fn check(&self) -> u64 {
-        let received = self.transfer(Scripted::IDLE.frozen(), 0).unwrap();
+    fn update(&self) -> u64 {
+        let received = self.transfer(Scripted::IDLE.frozen()).unwrap();
         self.assert_equal();
         assert_eq!(received.report.differences, [None]);
         received.bytes
@@ -143,7 +170,7 @@ impl Pair {
 }
 
 /// Waits until the stamps of all files that were written so far can be trusted.
-fn await_margin() {
+fn wait_until_settled() {
     let start = Instant::now();
     while let Some(rest) = (crate::stamp::MARGIN * 2).checked_sub(start.elapsed()) {
         std::thread::park_timeout(rest);
@@ -162,11 +189,17 @@ type Format = (&'static str, &'static str);
 const EXT4: Format = ("ext4", "loop");
 const XFS: Format = ("xfs", "loop");
 const BTRFS: Format = ("btrfs", "loop");
-const ALL_FORMATS: [Format; 5] = [EXT4, XFS, BTRFS, ("btrfs", "loop,compress-force"), ("btrfs", "loop,nodatacow")];
+const BTRFS_COMPRESSED: Format = ("btrfs", "loop,compress-force");
+const BTRFS_NO_COW: Format = ("btrfs", "loop,nodatacow");
+const ALL_FORMATS: [Format; 5] = [EXT4, XFS, BTRFS, BTRFS_COMPRESSED, BTRFS_NO_COW];
 
-/// Calls `test` with a pair on each of the file systems that this host can create.
+/// Calls `test` with a new pair on each kind of file system. Skips those that this host cannot create, and does nothing
+/// without root.
 fn on_each(formats: &[Format], test: impl Fn(&mut Pair, Format)) {
-    for &(kind, options) in formats.iter().filter(|_| is_root()) {
+    if !is_root() {
+        return;
+    }
+    for &(kind, options) in formats {
         let outer = tempfile::tempdir_in("/dev/shm").unwrap();
         let (image, dir) = (outer.path().join("image"), outer.path().join("disk"));
         File::create(&image).unwrap().set_len(512 << 20).unwrap();
@@ -184,9 +217,12 @@ fn on_each(formats: &[Format], test: impl Fn(&mut Pair, Format)) {
     }
 }
 
-/// Describes all files of a tree, without using the code under test.
+/// Returns the attributes and the content hash of each file in a tree, without using the code under test. Each file
+/// also gets the first name of its inode, so that two trees are only equal if they have the same hard links.
 fn describe(root: &Path) -> BTreeMap<PathBuf, String> {
-    let (mut files, mut first_names, mut pending) = (BTreeMap::new(), HashMap::new(), vec![PathBuf::new()]);
+    let mut files = BTreeMap::new();
+    let mut first_names = HashMap::new();
+    let mut pending = vec![PathBuf::new()];
     while let Some(name) = pending.pop() {
         let path = root.join(&name);
         let meta = fs::symlink_metadata(&path).unwrap();
@@ -205,12 +241,14 @@ fn describe(root: &Path) -> BTreeMap<PathBuf, String> {
     files
 }
 
-/// A mounted file system.
+/// A mounted file system, which is unmounted when this is dropped.
 struct Mounted(PathBuf);
 
 impl Mounted {
-    fn new(args: &[&str], dir: &Path) -> Self {
-        assert!(Command::new("mount").args(args).arg(dir).status().unwrap().success());
+    fn tmpfs_of_40_mib(dir: &Path) -> Self {
+        assert!(
+            Command::new("mount").args(["-t", "tmpfs", "-o", "size=40m", "tmpfs"]).arg(dir).status().unwrap().success()
+        );
         Self(dir.to_owned())
     }
 }
@@ -221,12 +259,30 @@ impl Drop for Mounted {
     }
 }
 
+/// Returns an ACL that lets user 1234 read, in the format of `linux/posix_acl_xattr.h`.
+fn example_acl() -> Vec<u8> {
+    const VERSION: u32 = 2;
+    const NO_ID: u32 = u32::MAX;
+    // Each entry has a tag, the permissions and an ID.
+    let entries: [(u16, u16, u32); 5] = [
+        (0x01, 0o6, NO_ID), // the owner
+        (0x02, 0o4, 1234),  // a named user
+        (0x04, 0o4, NO_ID), // the group
+        (0x10, 0o4, NO_ID), // the mask
+        (0x20, 0o0, NO_ID), // others
+    ];
+    let mut acl = VERSION.to_le_bytes().to_vec();
+    for (tag, permissions, id) in entries {
+        acl.extend(tag.to_le_bytes());
+        acl.extend(permissions.to_le_bytes());
+        acl.extend(id.to_le_bytes());
+    }
+    acl
+}
+
+/// Fills a directory with each type of file and each kind of attribute. Needs root.
 fn create_all_kinds(dir: &Path) {
-    // An ACL that gives user 1234 read access, in the kernel's format.
-    let entries: [(u16, u16, u32); 5] = [(1, 6, !0), (2, 4, 1234), (4, 4, !0), (16, 4, !0), (32, 0, !0)];
-    let entries =
-        entries.map(|(tag, bits, id)| [&tag.to_le_bytes()[..], &bits.to_le_bytes(), &id.to_le_bytes()].concat());
-    let acl = [&2_u32.to_le_bytes()[..], &entries.concat()].concat();
+    let acl = example_acl();
     fs::create_dir_all(dir.join("sub/empty")).unwrap();
     for name in [&b"setuid"[..], b"sub/plain", b"not \xff UTF-8"] {
         fs::write(dir.join(OsStr::from_bytes(name)), name).unwrap();
@@ -254,162 +310,104 @@ fn all_kinds_of_files_and_attributes_are_copied() {
     }
     let pair = Pair::new();
     create_all_kinds(&pair.from);
-    pair.check();
-    assert_eq!(pair.check(), 0);
-    // The receiver's new file inherits an ACL, but must not keep it.
+    pair.update();
+    assert_eq!(pair.update(), 0);
+
+    xattr::remove(pair.from.join("setuid"), "trusted.note").unwrap();
+    pair.update();
+}
+
+#[test]
+fn new_file_does_not_keep_the_acl_that_it_inherits_in_the_copy() {
+    if !is_root() {
+        return;
+    }
+    let pair = Pair::new();
+    create_all_kinds(&pair.from);
+    pair.update();
+
+    // `sub` has a default ACL. A file that is moved there does not get it, but the receiver creates its file there.
     fs::write(pair.from.join("moved"), "").unwrap();
     fs::rename(pair.from.join("moved"), pair.from.join("sub/moved")).unwrap();
-    xattr::remove(pair.from.join("setuid"), "trusted.note").unwrap();
-    pair.check();
+    pair.update();
 }
 
 #[test]
 fn only_changed_blocks_are_sent_even_if_time_and_size_are_equal() {
     let pair = Pair::new();
-    let path = pair.from.join("table");
-    fs::write(&path, vec![1; 9 << 20]).unwrap();
-    assert_eq!(pair.check(), 9 << 20);
-    let file = File::options().write(true).open(&path).unwrap();
+    let len = 9 * MIB;
+    let file = pair.create_file("table", len);
+    assert_eq!(pair.update(), len);
+
     let modified = file.metadata().unwrap().modified().unwrap();
-    for (byte, is_remembered) in [(2, true), (3, false), (1, true)] {
-        [0, 5 << 20, (9 << 20) - 1].into_iter().for_each(|offset| file.write_all_at(&[byte], offset).unwrap());
-        file.set_modified(modified).unwrap();
-        if !is_remembered {
-            crate::forget(&pair.source.state).unwrap();
+    let change_three_blocks = |text: &[u8; 8]| {
+        for offset in [0, 5 * MIB, len - 8] {
+            file.write_all_at(text, offset).unwrap();
         }
-        assert_eq!(pair.check(), 3 * BLOCK_BYTES);
-    }
+        file.set_modified(modified).unwrap();
+    };
+    change_three_blocks(b"change 1");
+    assert_eq!(pair.update(), 3 * BLOCK_BYTES);
+
+    // Without its state, the sender gets the hashes from the receiver's listing, and remembers them again.
+    crate::forget(&pair.source.state).unwrap();
+    change_three_blocks(b"change 2");
+    assert_eq!(pair.update(), 3 * BLOCK_BYTES);
+    change_three_blocks(b"change 3");
+    assert_eq!(pair.update(), 3 * BLOCK_BYTES);
 }
 
 #[test]
 fn holes_are_neither_sent_nor_filled() {
+    const LEN: u64 = 1 << 40;
+    const OLD_OFFSET: u64 = 1 << 30;
+    const NEW_OFFSET: u64 = 1 << 35;
     let pair = Pair::new();
     let file = File::create(pair.from.join("sparse")).unwrap();
-    for offset in [1 << 30, 1 << 35] {
+    // The file is one hole, except for four bytes. In the second round, these bytes are in another place.
+    for offset in [OLD_OFFSET, NEW_OFFSET] {
         file.set_len(0).unwrap();
-        file.set_len(1 << 40).unwrap();
+        file.set_len(LEN).unwrap();
         file.write_all_at(b"data", offset).unwrap();
-        assert!(pair.transfer(Mode::Live, 0).unwrap().bytes <= 2 << 20);
+        // tmpfs may allocate a huge page for them.
+        assert!(pair.transfer(Mode::Live).unwrap().bytes <= 2 * MIB);
     }
+
     let copy = File::open(pair.to.copy.dir.join("sparse")).unwrap();
-    for (offset, wanted) in [(1 << 30, &[0; 4]), (1 << 35, b"data")] {
+    for (offset, expected) in [(OLD_OFFSET, &[0; 4]), (NEW_OFFSET, b"data")] {
         let mut bytes = [9; 4];
         copy.read_exact_at(&mut bytes, offset).unwrap();
-        assert_eq!(&bytes, wanted);
+        assert_eq!(&bytes, expected);
     }
-    assert_eq!(copy.metadata().unwrap().len(), 1 << 40);
-    assert!(copy.metadata().unwrap().blocks() <= 4096);
+    assert_eq!(copy.metadata().unwrap().len(), LEN);
+    assert!(copy.metadata().unwrap().blocks() * 512 <= 2 * MIB);
 }
 
 #[test]
 fn trees_deeper_than_the_longest_path_are_copied() {
+    const DEPTH: usize = 3000;
+    let open_dir = |parent: &File, name: &str| -> File {
+        openat(parent, name, OFlag::O_DIRECTORY, stat::Mode::empty()).unwrap().into()
+    };
+    // Each level has `down`, which leads deeper, and `later`, which the copy only reaches on its way back.
     let pair = Pair::new();
-    let descend = |root: &Path, creates: bool| {
-        (0..3000).fold(File::open(root).unwrap(), |dir, _| {
-            for name in ["down", "later"].into_iter().filter(|_| creates) {
-                mkdirat(&dir, name, stat::Mode::S_IRWXU).unwrap();
-            }
-            openat(&dir, "later", OFlag::O_DIRECTORY, stat::Mode::empty()).unwrap();
-            openat(&dir, "down", OFlag::O_DIRECTORY, stat::Mode::empty()).unwrap().into()
-        })
-    };
-    descend(&pair.from, true);
-    pair.transfer(Mode::Live, 0).unwrap();
-    descend(&pair.to.copy.dir, false);
+    let mut dir = File::open(&pair.from).unwrap();
+    for _ in 0..DEPTH {
+        mkdirat(&dir, "down", stat::Mode::S_IRWXU).unwrap();
+        mkdirat(&dir, "later", stat::Mode::S_IRWXU).unwrap();
+        dir = open_dir(&dir, "down");
+    }
+
+    pair.transfer(Mode::Live).unwrap();
+    let mut dir = File::open(&pair.to.copy.dir).unwrap();
+    for _ in 0..DEPTH {
+        open_dir(&dir, "later");
+        dir = open_dir(&dir, "down");
+    }
+
+    // The receiver can also delete such a tree.
     remove_tree(pair.from.join("down")).unwrap();
-    pair.check();
-}
-
-/// Makes one change to a tree. Many changes fail, for example because the parent is not a directory.
-fn change(root: &Path, (kind, first, second, number): (u8, usize, usize, u64)) -> std::io::Result<()> {
-    const NAMES: [&str; 7] = ["a", "b", "c", "a/a", "a/b", "b/a", "a/a/a"];
-    let (path, other) = (root.join(NAMES[first % NAMES.len()]), root.join(NAMES[second % NAMES.len()]));
-    let open = || File::options().write(true).create(true).truncate(false).open(&path);
-    // Some files are large.
-    let number = if kind % 4 == 0 { number } else { number * 50 };
-    match kind % 11 {
-        0 => fs::create_dir(&path),
-        1 | 2 => open()?.write_all_at(&vec![kind; second * 200], number),
-        3 => open()?.set_len(number),
-        4 => fs::hard_link(&path, other),
-        5 => fs::rename(&path, other),
-        6 => symlink(format!("/nowhere/{number}"), &path),
-        7 => fs::remove_file(&path),
-        8 => crate::blocks::punch(&open()?, number / 2..number),
-        9 => open()?.write_all_at(&noise(second * 15_000), number / 2),
-        _ => remove_tree(&path),
-    }
-}
-
-type Step = (u8, usize, usize, u64);
-
-/// Returns rounds of changes: those before an update, and those just before its pause.
-fn rounds() -> impl Strategy<Value = Vec<[Vec<Step>; 2]>> {
-    let steps = |max| prop::collection::vec((any::<u8>(), 0..7_usize, 0..99_usize, 0..50_000_u64), 0..max);
-    prop::collection::vec([steps(16), steps(6)], 5)
-}
-
-/// Updates two alternating copies after each round.
-fn follow(pair: &mut Pair, rounds: &[[Vec<Step>; 2]], settles: bool) {
-    let root = pair.from.clone();
-    let apply = |steps: &[Step]| steps.iter().for_each(|&step| drop(change(&root, step)));
-    for (number, [early, late]) in rounds.iter().enumerate() {
-        apply(early);
-        if settles {
-            await_margin();
-        }
-        pair.to.copy.comparison_interval = if number == 3 { Duration::ZERO } else { Duration::MAX };
-        let writers = Scripted { before: &|| apply(late), ..Scripted::IDLE };
-        assert_eq!(pair.transfer(writers.frozen(), 0).unwrap().report.differences, [None]);
-        pair.assert_equal();
-        pair.swap();
-    }
-}
-
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
-
-    #[test]
-    fn receiver_follows_any_changes(rounds in rounds()) {
-        follow(&mut Pair::new(), &rounds, false);
-    }
-}
-
-#[test]
-fn receiver_follows_any_changes_on_real_file_systems() {
-    on_each(&ALL_FORMATS, |pair, _| {
-        let config =
-            ProptestConfig { max_shrink_iters: 20, ..ProptestConfig::with_cases(ProptestConfig::default().cases / 64) };
-        let result = proptest::test_runner::TestRunner::new(config).run(&rounds(), |rounds| {
-            follow(&mut Pair::within(tempfile::tempdir_in(&pair.parent).unwrap()), &rounds, true);
-            Ok(())
-        });
-        result.unwrap();
-    });
-}
-
-#[test]
-fn files_may_change_during_a_live_transfer() {
-    let test = |pair: &mut Pair, count| {
-        let (root, is_done) = (pair.from.clone(), AtomicBool::new(false));
-        std::thread::scope(|scope| {
-            scope.spawn(|| {
-                while !is_done.load(Ordering::Relaxed) {
-                    let (kind, first, second) = (rand::random(), rand::random_range(0..7), rand::random_range(0..99));
-                    drop(change(&root, (kind, first, second, rand::random_range(0..50_000))));
-                }
-            });
-            let transferred = (0..count).try_for_each(|_| pair.transfer(Mode::Live, 0).map(|_| pair.swap()));
-            is_done.store(true, Ordering::Relaxed);
-            transferred.unwrap();
-        });
-        for _ in 0..2 {
-            pair.check();
-            pair.swap();
-        }
-    };
-    test(&mut Pair::new(), 50);
-    on_each(&[EXT4, XFS, BTRFS], |pair, _| test(pair, 15));
+    pair.update();
 }
 
 #[test]
@@ -420,94 +418,48 @@ fn frozen_copy_shows_the_files_during_the_pause() {
             fs::write(pair.from.join("small"), &content[..100]).unwrap();
             fs::write(pair.from.join("large"), content).unwrap();
         };
-        let [first, second, third] = [3_000_001, 3_500_000, 2_000_000].map(noise);
-        write(&first);
-        let writers = Scripted { before: &|| write(&second), after: &|| write(&third), exceeds_limit: false };
-        let report = pair.transfer(writers.frozen(), 0).unwrap().report;
-        assert_eq!((report.pause, report.can_clone), (PAUSE, kind != "ext4"));
-        assert!(fs::read(pair.to.copy.dir.join("small")).unwrap() == second[..100]);
-        assert!(fs::read(pair.to.copy.dir.join("large")).unwrap() == second);
-        pair.check();
+        let [at_start, in_pause, after_pause] = [3_000_001, 3_500_000, 2_000_000].map(noise);
+        write(&at_start);
+        let writers = Scripted { before: &|| write(&in_pause), after: &|| write(&after_pause), exceeds_limit: false };
+        let report = pair.transfer(writers.frozen()).unwrap().report;
+        assert_eq!(report.pause, PAUSE);
+        assert_eq!(report.can_clone, kind != "ext4");
+        // `assert_eq!` would print megabytes.
+        assert!(fs::read(pair.to.copy.dir.join("small")).unwrap() == in_pause[..100]);
+        assert!(fs::read(pair.to.copy.dir.join("large")).unwrap() == in_pause);
+
+        // The next transfer finds the writes from after the pause.
+        pair.update();
     });
 }
 
 #[test]
-fn mount_fails_the_copy_and_a_small_disk_is_not_filled() {
+fn mount_point_in_the_source_fails_the_copy() {
     if !is_root() {
         return;
     }
     let pair = Pair::new();
-    let (inner, to) = (pair.from.join("mount"), pair.to.copy.dir.clone());
-    fs::create_dir(&inner).unwrap();
-    let _mounted = [&inner, &to].map(|dir| Mounted::new(&["-t", "tmpfs", "-o", "size=40m", "tmpfs"], dir));
-    fs::write(inner.join("secret"), "of the host").unwrap();
-    let error = pair.transfer(Mode::Live, 0).unwrap_err().to_string();
+    let mount_point = pair.from.join("mount");
+    fs::create_dir(&mount_point).unwrap();
+    let _mounted = Mounted::tmpfs_of_40_mib(&mount_point);
+    fs::write(mount_point.join("secret"), "of the host").unwrap();
+
+    let error = pair.transfer(Mode::Live).unwrap_err().to_string();
     assert!(error.contains("\"mount\": another file system is mounted there"), "{error}");
-    assert_eq!(fs::read_dir(&to).unwrap().count(), 0);
-    skep_host_files::mounts::unmount(&inner).unwrap();
-
-    fs::write(pair.from.join("large"), vec![1; 39 << 20]).unwrap();
-    let error = pair.transfer(Mode::Live, 0).unwrap_err();
-    assert_eq!(error.to_string(), "not enough free space: the copy needs 39.0 MiB, and 38.0 MiB are available");
-
-    // This sender lies about its size.
-    let bytes = vec![1; 32 * BLOCK_BYTES as usize];
-    let mut updates = first_pass();
-    updates.push(Update::File { name: b"f", len: 1 << 30, kept: None });
-    updates.extend((0..170).map(|number| Update::Data { offset: number * 32 * BLOCK_BYTES, bytes: &bytes }));
-    let error = crate::receive(&Recorded::new(&updates, []), std::slice::from_ref(&pair.to), &Quiet).unwrap_err();
-    assert!(matches!(error, CopyError::DiskFull), "{error}");
-    assert!(fs::metadata(to.join("f")).unwrap().len() <= 39 << 20);
+    assert_eq!(fs::read_dir(&pair.to.copy.dir).unwrap().count(), 0);
 }
 
 #[test]
-fn hostile_sender_changes_nothing_outside_of_the_target() {
-    let pair = Pair::new();
-    let victim = pair.from.join("victim");
-    fs::write(&victim, "safe").unwrap();
-    let (outside, victim) = (pair.from.as_os_str().as_bytes(), victim.as_os_str().as_bytes());
-    let attributes = Attributes::default;
-    let link_to = |target: &[u8]| Update::Special {
-        name: b"a",
-        kind: Special::Symlink(target.to_vec()),
-        attributes: attributes(),
-    };
-    let file = |name, is_new: bool| Update::File { name, len: 4, kept: (!is_new).then_some(0) };
-    let next_pass =
-        || [Update::Leave { attributes: attributes() }, Update::Commit(1), Update::Pass { tree: 0, growth: 0 }];
-    let attacks: [Vec<Update<'_>>; 14] = [
-        vec![Update::Remove { name: b"../from/victim" }],
-        vec![Update::Rename { from: b"../from/victim", to: b"a" }],
-        vec![file(b"a", true), Update::Close { attributes: attributes() }, Update::Rename { from: b"a", to: victim }],
-        vec![file(b"../from/victim", false)],
-        vec![file(victim, true)],
-        vec![Update::Enter { name: b".." }, Update::Enter { name: b"from" }, file(b"victim", true)],
-        vec![link_to(victim), file(b"a", true)],
-        vec![link_to(outside), Update::Enter { name: b"a" }, file(b"victim", true)],
-        [link_to(victim)].into_iter().chain(next_pass()).chain([file(b"a", false)]).collect(),
-        [link_to(outside)]
-            .into_iter()
-            .chain(next_pass())
-            .chain([Update::Enter { name: b"a" }, file(b"victim", true)])
-            .collect(),
-        vec![Update::Link { name: b"b", path: b"../from/victim" }],
-        vec![Update::Link { name: b"b", path: victim }],
-        vec![link_to(outside), Update::Link { name: b"b", path: b"a/victim" }],
-        vec![link_to(victim), Update::Link { name: b"b", path: b"a" }],
-    ];
-    let before = describe(&pair.from);
-    for attack in attacks {
-        let mut updates = first_pass();
-        updates.extend(attack);
-        updates.extend([Update::Data { offset: 0, bytes: b"evil" }, Update::Close { attributes: attributes() }]);
-        crate::receive(&Recorded::new(&updates, []), std::slice::from_ref(&pair.to), &Quiet).unwrap_err();
-        assert_eq!(describe(&pair.from), before, "{updates:?}");
-        assert_eq!(fs::metadata(OsStr::from_bytes(victim)).unwrap().nlink(), 1, "{updates:?}");
-        remove_tree(&pair.to.copy.dir).unwrap();
-        fs::create_dir(&pair.to.copy.dir).unwrap();
+fn copy_that_would_use_the_reserve_of_the_disk_is_refused() {
+    if !is_root() {
+        return;
     }
-    let without_pass = [first_pass().remove(0), Update::Finish(Report::default())];
-    crate::receive(&Recorded::new(&without_pass, []), std::slice::from_ref(&pair.to), &Quiet).unwrap_err();
+    let pair = Pair::new();
+    let _mounted = Mounted::tmpfs_of_40_mib(&pair.to.copy.dir);
+    pair.create_file("large", 39 * MIB);
+
+    let error = pair.transfer(Mode::Live).unwrap_err();
+    assert_eq!(error.to_string(), "not enough free space: the copy needs 39.0 MiB, and 38.0 MiB are available");
 }
 
 #[test]
@@ -515,6 +467,7 @@ fn rate_is_limited() {
     let pair = Pair::new();
     fs::write(pair.from.join("file"), vec![1; 300_000]).unwrap();
     let start = Instant::now();
-    pair.transfer(Mode::Live, 1_000_000).unwrap();
+    pair.transfer_with(Mode::Live, 1_000_000, &Quiet).unwrap();
+    // 300 kB take 300 ms at this rate, of which the first 100 ms may be a burst.
     assert!(start.elapsed() >= Duration::from_millis(200));
 }

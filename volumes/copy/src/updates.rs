@@ -29,8 +29,19 @@ const MESSAGE_CHARS_MAX: usize = 1000;
 
 /// The changes that are not on disk yet.
 enum Unsynced {
+    /// Only these files and directories have changed.
     Files(Vec<File>),
+    /// The whole file system must be synced: too many files have changed, or one that cannot be synced by itself.
     FileSystem,
+}
+
+impl Unsynced {
+    fn add(&mut self, file: File) {
+        match self {
+            Self::Files(files) if files.len() < SYNCED_FILES_MAX => files.push(file),
+            _ => *self = Self::FileSystem,
+        }
+    }
 }
 
 /// The origin of the updates.
@@ -44,12 +55,12 @@ pub(crate) enum Origin<'a, 'o> {
 /// Changes one tree.
 pub(crate) struct Updater<'a> {
     dir: &'a Path,
-    /// A sync reports the write errors that occur after this was opened.
+    /// The top directory. `syncfs` only reports the write errors that occur after its file was opened.
     root: File,
     observer: &'a dyn Observer,
     pub(crate) space: Space,
     unsynced: Unsynced,
-    /// The new names of renamed files. The journal's earlier data for them is no longer where it was.
+    /// The new names of the files that a journal has renamed.
     renamed: HashSet<Vec<u8>>,
     pub(crate) received_bytes: u64,
 }
@@ -58,14 +69,16 @@ pub(crate) struct Updater<'a> {
 struct OpenFile {
     file: File,
     len: u64,
-    /// The same file in the copy that the journal belongs to. A later pass may have removed it.
+    /// During a replay, the same file in the copy that the journal belongs to. `None` if a later pass removed it there.
     original: Option<Original>,
     is_changed: bool,
+    /// The number of bytes that were written since the last start of a writeback.
     dirty_bytes: u64,
 }
 
 impl<'a> Updater<'a> {
-    /// `is_synced` says whether the tree is on disk.
+    /// Prepares to change the tree in `dir`. `is_synced` says that its present content is known to be on disk.
+    /// Otherwise, [`sync`](Self::sync) syncs the whole file system.
     pub(crate) fn new(dir: &'a Path, is_synced: bool, observer: &'a dyn Observer) -> Result<Self, CopyError> {
         Ok(Self {
             dir,
@@ -89,15 +102,19 @@ impl<'a> Updater<'a> {
             if let Origin::Sender(Some(journal)) = &mut origin {
                 record(journal, &update).map_err(|_| CopyError::DiskFull)?;
             }
+
+            // Between `File` and `Close`, only the content of that file may change. At other times, only entries may.
             let applied = match (update, &mut open, &origin) {
                 (Update::Progress { done_bytes, total_bytes }, ..) => {
                     self.observer.set_progress(done_bytes.min(total_bytes), total_bytes);
                     Ok(())
                 }
                 (Update::Enter { name }, None, _) => target.enter(name),
-                (Update::Leave { attributes }, None, _) => {
-                    target.leave(&attributes).map(|changed| self.add_if(changed.is_some(), changed))
-                }
+                (Update::Leave { attributes }, None, _) => target.leave(&attributes).map(|changed_dir| {
+                    if let Some(dir) = changed_dir {
+                        self.unsynced.add(dir);
+                    }
+                }),
                 (Update::Remove { name }, None, _) => target.ensure_removed(name),
                 (Update::Rename { from, to }, None, _) => {
                     if matches!(origin, Origin::Journal(_)) {
@@ -106,10 +123,10 @@ impl<'a> Updater<'a> {
                     target.rename(from, to)
                 }
                 (Update::Special { name, kind, attributes }, None, _) => {
-                    target.ensure_special(name, &kind, &attributes).map(|is_changed| self.add_if(is_changed, None))
+                    target.ensure_special(name, &kind, &attributes).map(|is_changed| self.note_unopened(is_changed))
                 }
                 (Update::Link { name, path }, None, _) => {
-                    target.ensure_link(name, path).map(|is_changed| self.add_if(is_changed, None))
+                    target.ensure_link(name, path).map(|is_changed| self.note_unopened(is_changed))
                 }
                 (Update::File { name, len, kept }, None, _) if i64::try_from(len).is_ok() => {
                     self.open(&mut target, name, len, kept, &origin).map(|file| open = Some(file))
@@ -122,6 +139,7 @@ impl<'a> Updater<'a> {
                 }
                 (other, ..) => return Err(unexpected(&other)),
             };
+            // A cancellation can make `applied` fail, and is then the better error.
             check(self.observer, None)?;
             applied.map_err(|cause| target.error(cause))?;
         }
@@ -139,15 +157,14 @@ impl<'a> Updater<'a> {
         }
     }
 
-    /// Records a change that must be synced. Without `file`, the whole file system is synced.
-    fn add_if(&mut self, is_changed: bool, file: Option<File>) {
-        match (&mut self.unsynced, file) {
-            _ if !is_changed => {}
-            (Unsynced::Files(files), Some(file)) if files.len() < SYNCED_FILES_MAX => files.push(file),
-            _ => self.unsynced = Unsynced::FileSystem,
+    /// Records the change of a special file or a hard link. There is no open file to sync for such a change.
+    fn note_unopened(&mut self, is_changed: bool) {
+        if is_changed {
+            self.unsynced = Unsynced::FileSystem;
         }
     }
 
+    /// Handles [`Update::File`].
     fn open(
         &self,
         target: &mut Target,
@@ -159,12 +176,15 @@ impl<'a> Updater<'a> {
         let file = target.open_file(name, kept)?;
         let mut open = OpenFile { file, len, original: None, is_changed: kept != Some(len), dirty_bytes: 0 };
         if let Origin::Journal(root) = origin {
-            // The end of a file can only be cloned to the end of another.
+            // Set the length first: a partial last block can only be cloned to the end of a file.
             open.file.set_len(len)?;
             if self.renamed.contains(name) {
+                // Earlier passes changed the file under its old name, which the other copy no longer has. Their data
+                // was not copied, so copy the whole file now.
                 open.original = Original::open(root, &target.path())?;
                 open.copy(0..len, self.observer)?;
             }
+            // An `Original` only reads forwards, so the updates that follow need a new one.
             open.original = Original::open(root, &target.path())?;
         }
         Ok(open)
@@ -179,6 +199,7 @@ impl<'a> Updater<'a> {
         open.is_changed = true;
         open.dirty_bytes += len;
         self.received_bytes += len;
+        // Start writing to disk now, so that the sync at the end of the pass is short.
         if open.dirty_bytes >= WRITEBACK_BYTES {
             sys::start_writeback(&open.file);
             open.dirty_bytes = 0;
@@ -192,7 +213,9 @@ impl<'a> Updater<'a> {
             file.set_len(len)?;
         }
         is_changed |= attributes.apply(&file)?;
-        self.add_if(is_changed, Some(file));
+        if is_changed {
+            self.unsynced.add(file);
+        }
         Ok(())
     }
 }
@@ -203,7 +226,7 @@ impl OpenFile {
             return Err(invalid_range());
         }
         self.is_changed = true;
-        // A part of a block at the end of the file would stay allocated.
+        // Round up: otherwise, a partial block at the end of the file would stay allocated.
         punch(&self.file, range.start..range.end.next_multiple_of(BLOCK_BYTES))
     }
 
@@ -241,6 +264,7 @@ fn invalid_range() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "the sender sent blocks outside of the file")
 }
 
+/// Returns the error for a message that is not allowed at this point. For `Failed`, that is the sender's error.
 pub(crate) fn unexpected(update: &Update<'_>) -> CopyError {
     let Update::Failed { message, is_temporary } = *update else {
         return CopyError::Protocol("a message is out of order");

@@ -13,6 +13,9 @@ use crate::writers::{Observer, check};
 /// The size of a block on common file systems.
 pub(crate) const DISK_BLOCK_LEN: u64 = 4096;
 
+/// The unit of `st_blocks`.
+const STAT_BLOCK_LEN: u64 = 512;
+
 /// One step of a walk.
 pub(crate) enum Step {
     Enter(Vec<u8>),
@@ -56,6 +59,10 @@ impl Walker {
 }
 
 /// Returns the disk space that a copy of a directory needs, in bytes. Hard links count once.
+///
+/// # Errors
+///
+/// Fails if a directory cannot be read or has too many entries, or if `observer` cancels the walk.
 pub fn disk_usage(dir: &Path, observer: &dyn Observer) -> Result<u64, CopyError> {
     let mut walker = Walker::new(dir)?;
     let mut bytes = 0_u64;
@@ -72,5 +79,5 @@ pub fn disk_usage(dir: &Path, observer: &dyn Observer) -> Result<u64, CopyError>
 
 /// Returns the disk space that a copy of a file needs. Space that is allocated beyond its end is not copied.
 pub(crate) fn disk_bytes_of(meta: &Metadata) -> u64 {
-    (meta.blocks() * 512).min(meta.len().next_multiple_of(DISK_BLOCK_LEN))
+    (meta.blocks() * STAT_BLOCK_LEN).min(meta.len().next_multiple_of(DISK_BLOCK_LEN))
 }

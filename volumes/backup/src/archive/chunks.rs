@@ -9,7 +9,7 @@ use fastcdc::v2020::{FastCDC, Normalization};
 use rayon::iter::{IntoParallelRefIterator as _, ParallelIterator as _};
 use rustic_core::OpenStatus;
 use rustic_core::repofile::BlobType;
-use skep_volume_copy::{Consumed, Consumer, CopyError, Part, Pass, Piece, ZEROS_LEN, hash};
+use skep_volume_copy::{Chunk, Consumed, Consumer, CopyError, Part, Pass, ZEROS_LEN, hash};
 
 use super::packer::Packer;
 use crate::repository::Repository;
@@ -54,10 +54,11 @@ impl<'a> Chunker<'a> {
         FastCDC::with_level_and_seed(bytes, min, average, max, Normalization::Level1, self.seed).cut(0, bytes.len()).1
     }
 
-    fn store(&self, chunk: &[u8]) -> Result<Piece, CopyError> {
+    /// Adds one chunk to the repository, unless the repository already has it.
+    fn store(&self, bytes: &[u8]) -> Result<Chunk, CopyError> {
         // The packer has recorded the reason as the job's error.
-        let blob = self.packer.add(BlobType::Data, chunk).map_err(|_| CopyError::Cancelled)?;
-        Ok(Piece { len: chunk.len() as u32, hash: hash(chunk), blob: Some(blob) })
+        let blob = self.packer.add(BlobType::Data, bytes).map_err(|_| CopyError::Cancelled)?;
+        Ok(Chunk { len: bytes.len() as u32, hash: hash(bytes), blob: Some(blob) })
     }
 }
 
@@ -71,12 +72,12 @@ impl Consumer for Chunker<'_> {
         let before = self.packer.added_bytes();
         let results = pass.map_files(|changed, reader| {
             let file = pass.open(changed)?;
-            let previous = file.previous().map_or(&[][..], |previous| &previous.pieces);
+            let previous = file.previous().map_or(&[][..], |previous| &previous.chunks);
             let mut content =
-                Content { chunker: self, previous, previous_start: 0, pieces: Vec::new(), unsplit: Vec::new(), end: 0 };
+                Content { chunker: self, previous, previous_start: 0, chunks: Vec::new(), unsplit: Vec::new(), end: 0 };
             file.read(reader, &mut |part| content.add(part))?;
             content.keep_previous(file.size())?;
-            Ok(file.finish(content.pieces))
+            Ok(file.finish(content.chunks))
         })?;
         self.added_bytes[self.tree] += self.packer.added_bytes() - before;
         Ok(results)
@@ -86,16 +87,17 @@ impl Consumer for Chunker<'_> {
 /// The new content of one file, from its start up to `end`.
 struct Content<'a> {
     chunker: &'a Chunker<'a>,
-    /// The remaining pieces of the earlier version, and the offset of the first one.
-    previous: &'a [Piece],
+    /// The remaining chunks of the earlier version, and the offset of the first one.
+    previous: &'a [Chunk],
     previous_start: u64,
-    pieces: Vec<Piece>,
-    /// The bytes after `pieces`.
+    chunks: Vec<Chunk>,
+    /// The bytes after `chunks`, which have not been split into chunks yet.
     unsplit: Vec<u8>,
     end: u64,
 }
 
 impl Content<'_> {
+    /// Appends a part that has changed. The chunks before it are taken from the earlier version.
     fn add(&mut self, part: Part<'_>) -> Result<(), CopyError> {
         let range = part.range();
         if range.start > self.end {
@@ -114,31 +116,33 @@ impl Content<'_> {
                 if len >= 2 * ZEROS_LEN {
                     self.split(0)?;
                     let zeros = self.chunker.store(&vec![0; ZEROS_LEN])?;
-                    self.pieces.extend(std::iter::repeat_n(zeros, len / ZEROS_LEN));
+                    self.chunks.extend(std::iter::repeat_n(zeros, len / ZEROS_LEN));
                     len %= ZEROS_LEN;
                 }
                 self.unsplit.resize(self.unsplit.len() + len, 0);
             }
         }
-        // The end of a chunk is only certain once the longest one would fit.
+
+        // Leave a rest: more data may follow, and could move the end of the last chunk.
         if self.unsplit.len() >= BATCH_LEN { self.split(CHUNK_LEN_MAX) } else { Ok(()) }
     }
 
-    /// Ends the current chunk, and continues with the earlier pieces up to `end`.
+    /// Ends the current chunk, and appends the unchanged chunks of the earlier version up to the offset `end`.
     fn keep_previous(&mut self, end: u64) -> Result<(), CopyError> {
         self.split(0)?;
         while self.end < end {
-            let piece = self.previous.split_off_first().expect("the earlier pieces fill the gaps between parts");
+            let chunk = self.previous.split_off_first().expect("the earlier chunks fill the gaps between parts");
+            // Earlier chunks that start before `self.end` were replaced by new data.
             if self.previous_start == self.end {
-                self.pieces.push(*piece);
-                self.end += u64::from(piece.len);
+                self.chunks.push(*chunk);
+                self.end += u64::from(chunk.len);
             }
-            self.previous_start += u64::from(piece.len);
+            self.previous_start += u64::from(chunk.len);
         }
         Ok(())
     }
 
-    /// Stores chunks until at most `rest_max` bytes are left.
+    /// Splits `unsplit` into chunks and stores them, until at most `rest_max` bytes are left.
     fn split(&mut self, rest_max: usize) -> Result<(), CopyError> {
         let chunker = self.chunker;
         let mut chunks = Vec::new();
@@ -150,9 +154,9 @@ impl Content<'_> {
         }
         match chunks[..] {
             [] => {}
-            [chunk] => self.pieces.push(chunker.store(chunk)?),
+            [chunk] => self.chunks.push(chunker.store(chunk)?),
             _ => {
-                self.pieces.extend(chunks.par_iter().map(|chunk| chunker.store(chunk)).collect::<Result<Vec<_>, _>>()?)
+                self.chunks.extend(chunks.par_iter().map(|chunk| chunker.store(chunk)).collect::<Result<Vec<_>, _>>()?)
             }
         }
         let stored = self.unsplit.len() - rest.len();

@@ -20,7 +20,7 @@ use crate::outcome::{Result, cannot};
 /// The maximum length of a path in a snapshot, in bytes. A longer one fails the backup, because it
 /// could not be restored.
 pub(crate) const PATH_LEN_MAX: usize = 3500;
-/// The bits of a mode in Linux, and their counterparts in Go's `FileMode`, which restic stores.
+/// The bits of a mode in Linux, and the matching bits in Go's `FileMode`, which restic stores.
 pub(crate) const SPECIAL_MODE_BITS: [(u32, u32); 3] = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
 const GO_DIRECTORY: u32 = 1 << 31;
 /// The range of times that restic can parse, in seconds since 1970: about the years 5 to 9987.
@@ -141,7 +141,7 @@ fn to_node(name: &OsStr, entry: &Entry) -> io::Result<Node> {
     };
     let mut node = Node::new_node(name, node_type, meta);
     if let Kind::File(record) = &entry.kind {
-        let blobs = record.pieces.iter().map(|piece| piece.blob.expect("each piece of a backup is a blob"));
+        let blobs = record.chunks.iter().map(|chunk| chunk.blob.expect("each chunk of a backup is a blob"));
         node.meta.size = record.len;
         node.content = Some(blobs.map(|blob| Id::new(blob).into()).collect());
     }
