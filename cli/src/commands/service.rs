@@ -131,6 +131,7 @@ impl ServiceCommand {
             Self::Create(_) | Self::Ls(_) | Self::Run(_) | Self::Trigger(_) | Self::Runs(_) => &mut [],
         };
         for argument in arguments {
+            // An argument of `scale` looks like `web=5`. Expand only the name.
             let replicas = argument.split_off(argument.find('=').unwrap_or(argument.len()));
             names.expand(argument).await?;
             argument.push_str(&replicas);
@@ -183,10 +184,12 @@ pub(crate) async fn run(client: &Client, mut command: ServiceCommand) -> anyhow:
     done.map(|()| ExitCode::SUCCESS)
 }
 
+/// Runs `skep service create`: builds a spec from the options, sends it, and waits until the tasks run.
 async fn create(client: &Client, mut args: ServiceCreateArgs) -> anyhow::Result<()> {
     let mut spec = ServiceSpec { name: args.name, ..ServiceSpec::default() };
     let container = &mut Arc::make_mut(&mut spec.task_template).container;
-    container.image = args.spec.image(client, &args.line.name).await;
+    let image = &args.line.name;
+    container.image = args.spec.image(client, image).await;
     container.args = args.line.command;
     args.spec.default_to_job();
     args.spec.apply(client, &mut spec).await?;
@@ -195,12 +198,14 @@ async fn create(client: &Client, mut args: ServiceCreateArgs) -> anyhow::Result<
         let never = RestartPolicy { condition: RestartCondition::None, ..RestartPolicy::default() };
         Arc::make_mut(&mut spec.task_template).restart_policy.get_or_insert(never);
     }
-    let auth = args.spec.registry_auth(&args.line.name)?;
+
+    let auth = args.spec.registry_auth(image)?;
     let created: CreateResponse = read_json(client.post_with_auth("/services/create", auth, &spec).await?).await?;
     created.warnings.iter().for_each(print_warning);
     if !args.spec.wait.quiet {
         print_line(&created.id)?;
     }
+
     let wait = WaitArgs { change: ServiceChange::Creation, ..args.spec.wait.clone() };
     if wait.detach { Ok(()) } else { converge::wait(client, &created.id, &wait).await }
 }

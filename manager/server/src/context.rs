@@ -13,9 +13,10 @@ use skep_model::node::RaftMember;
 use skep_model::user::Principal;
 use skep_model::{Node, NodeId, NodeRole, Timestamp};
 use skep_pki::{PeerIdentity, TlsIdentity};
-use skep_raft_store::{AddMemberError, Key, ProposeError, Store, Tables, Transaction, UpdateError};
+use skep_raft_store::{AddMemberError, Key, Leadership, ProposeError, Store, Tables, Transaction, UpdateError};
 use skep_rpc::grpc::control_client::ControlClient;
 use skep_rpc::grpc::{ReadIndexReply, ReadIndexRequest};
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -174,6 +175,8 @@ impl ManagerContext {
         }
     }
 
+    /// Returns the commit index that the leader has confirmed with a quorum. A read must wait until this manager has
+    /// applied it.
     async fn read_index(&self) -> Option<u64> {
         let leadership = self.store.leadership().borrow().clone();
         if leadership.is_leader {
@@ -238,9 +241,9 @@ impl ManagerContext {
             )));
         }
         let is_recorded =
-            self.store.view().nodes.get(id).and_then(|node| node.raft.as_ref()).is_some_and(|it| it.raft_id == raft_id);
+            self.store.view().nodes.get(id).and_then(|node| node.raft.as_ref()).is_some_and(|member| member.raft_id == raft_id);
         if is_recorded && self.store.voters().contains(&raft_id) {
-            // The member has only told its address, which `follow_addresses` stores.
+            // The node is a voter already, and only wanted to report its address. `follow_addresses` stores that.
             return Ok(());
         }
         let unavailable = |error: ProposeError| Status::unavailable(error.to_string());
@@ -280,8 +283,8 @@ impl ManagerContext {
         }
     }
 
-    /// Tells the channels the current keys of the managers, until this manager stops. Otherwise, a server that returns to an
-    /// old snapshot would get the log and a vote.
+    /// Keeps the channels informed of the managers' current keys, until this manager stops. The channels then refuse a
+    /// server that was restored from an old snapshot, which would otherwise get the log and a vote.
     pub(crate) async fn publish_keys(self: Arc<Self>) {
         while !self.stop.is_cancelled() {
             for node in self.store.view().nodes.find(Key::Manager) {
@@ -334,43 +337,33 @@ impl ManagerContext {
         let mut has_led = false;
         loop {
             let term = leadership.borrow_and_update().clone();
-            let ready = term.is_leader
-                && tokio::select! {
-                    () = self.catch_up() => true,
-                    _ = leadership.wait_for(|now| !now.is_leader || now.term != term.term) => continue,
+            if term.is_leader {
+                let has_ended = |now: &Leadership| !now.is_leader || now.term != term.term;
+                tokio::select! {
+                    () = self.catch_up() => {}
+                    _ = leadership.wait_for(has_ended) => continue,
                     () = self.stop.cancelled() => return,
-                };
-            if ready {
-                let stop = self.stop.child_token();
+                }
+
                 // If this is the first leader that this manager has seen since it started, assume
                 // that the whole cluster was restarted. Nodes then get more time to reconnect.
                 let is_restart = !has_led && !self.store.has_seen_other_leader();
                 has_led = true;
-                let dispatcher = Dispatcher::new(self.store.clone(), is_restart, self.verifies_plans, stop.clone());
-                *self.dispatcher.lock().expect("no thread panics while holding the lock") = Some(dispatcher.clone());
+                let stop = self.stop.child_token();
+                let work = self.start_leading(is_restart, stop.clone());
                 tracing::info!(term = term.term, "this manager became the leader");
-                let drivers = self.drivers.clone();
-                let clients = self.clients.clone();
-                let own_term = leader::Term { loops: Default::default(), end: stop.clone() };
-                self.term.send_replace(Some(own_term.clone()));
-                let work = tokio::spawn(leader::lead(
-                    self.store.clone(),
-                    dispatcher,
-                    drivers,
-                    clients,
-                    self.verifies_plans,
-                    own_term,
-                ));
-                let over = leadership.wait_for(|now| !now.is_leader || now.term != term.term);
+
                 tokio::select! {
-                    _ = over => {}
+                    _ = leadership.wait_for(has_ended) => {}
                     () = self.stop.cancelled() => {}
                 }
-                *self.dispatcher.lock().expect("no thread panics while holding the lock") = None;
+                self.set_dispatcher(None);
                 stop.cancel();
                 drop(work.await);
                 tracing::info!(term = term.term, "this manager is no longer the leader");
-                // It may have won the next election already, and that change is marked as seen.
+
+                // This manager may already have won the next election. `wait_for` has marked that change as seen, so
+                // do not wait for another one.
                 if leadership.borrow().term != term.term {
                     continue;
                 }
@@ -380,5 +373,25 @@ impl ManagerContext {
                 changed = leadership.changed() => if changed.is_err() { return },
             }
         }
+    }
+
+    /// Creates the dispatcher, and starts the leader's loops. They run until `stop` is cancelled.
+    fn start_leading(&self, is_restart: bool, stop: CancellationToken) -> JoinHandle<()> {
+        let dispatcher = Dispatcher::new(self.store.clone(), is_restart, self.verifies_plans, stop.clone());
+        self.set_dispatcher(Some(dispatcher.clone()));
+        let term = leader::Term { loops: Default::default(), end: stop };
+        self.term.send_replace(Some(term.clone()));
+        tokio::spawn(leader::lead(
+            self.store.clone(),
+            dispatcher,
+            self.drivers.clone(),
+            self.clients.clone(),
+            self.verifies_plans,
+            term,
+        ))
+    }
+
+    fn set_dispatcher(&self, dispatcher: Option<Dispatcher>) {
+        *self.dispatcher.lock().expect("no thread panics while holding the lock") = dispatcher;
     }
 }

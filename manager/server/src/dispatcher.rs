@@ -1,7 +1,15 @@
 //! The dispatcher, which serves the sessions of all workers while this manager is the leader.
 //!
-//! It detects failed nodes, sends assignments and the state of overlay networks to workers, and
-//! stores the task states that they report.
+//! A *session* is one long-lived connection from a node. It goes through these steps:
+//!
+//! 1. The worker sends `Hello` with the description of its node.
+//! 2. The dispatcher admits the host, unless another host has the node's session (`sessions`), and marks the node as
+//!    ready.
+//! 3. After each change of the store that concerns the node (`inboxes`), the dispatcher sends the node's tasks with
+//!    their secrets and configs (`assignments`), and the state of its overlay networks (`network_objects`).
+//! 4. The worker reports the states of its tasks (`statuses`) and other changes (`writes`), and sends heartbeats.
+//!
+//! Each message extends the node's deadline. A node that misses its deadline is marked as down.
 
 mod announcement;
 mod assignments;
@@ -40,7 +48,7 @@ use skep_model::{
 use skep_pki::{IssuerInfo, PeerIdentity};
 use skep_raft_store::{Key, ProposeError, Store, Tables, Transaction, UpdateError};
 use skep_rpc::grpc::{
-    Heartbeat, HeartbeatPeriod, Hello, LeaseGrant, ManagerMessage, Managers, Ping, Pong, Trust, Welcome, Withdrawn,
+    Heartbeat, HeartbeatPeriod, Hello, LeaseGrant, ManagerMessage, Managers, NetworkObjectsApplied, Ping, Pong, Trust, Welcome, Withdrawn,
     WorkerMessage, manager_message, worker_message,
 };
 use skep_rpc::session;
@@ -58,6 +66,13 @@ const GRACE_PERIODS: u32 = 3;
 /// Number of heartbeat periods without a message after which another host may take over a node's session. It is below
 /// [`GRACE_PERIODS`], so that a server with a new address can return before it counts as down.
 const HOLD_PERIODS: u32 = 2;
+/// Interval at which the leader looks for nodes that have missed their deadline.
+const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// A gap between two of these checks from which the leader assumes that it was suspended or overloaded itself.
+const STALL_MIN: Duration = Duration::from_millis(500);
+/// The session number of a node that has not connected to this leader yet.
+const NO_SESSION: u64 = 0;
+/// The shortest default heartbeat period.
 const PERIOD_MIN: Duration = Duration::from_secs(1);
 /// Approximate number of heartbeats per second that the leader should receive from all workers
 /// together. In a large swarm, the heartbeat period grows to keep this rate.
@@ -71,7 +86,7 @@ const RESTART_GRACE: Duration = Duration::from_secs(60);
 /// How long the leader waits for a quorum before it ignores a request for leases. The session reads no
 /// other message in the meantime.
 const LEASE_READ_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of nodes that one log entry marks as down. Each can have 256 KiB.
+/// Maximum number of nodes that one log entry marks as down. The entry contains each node, which can have 256 KiB.
 const DOWN_BATCH_MAX: usize = 50;
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// The leader closes a session after this time without a message from the worker, or after
@@ -105,8 +120,8 @@ pub(crate) struct Dispatcher {
     verifies: bool,
     deadlines: Arc<Mutex<BTreeMap<NodeId, Deadline>>>,
     sessions: Arc<Mutex<Sessions>>,
-    /// The nodes whose last change has not ended, each with a number that identifies that change. If its session has
-    /// ended in the meantime, it may still be committed.
+    /// The nodes for which a write has begun and is not known to have ended, each with the number of the latest such
+    /// write. If a session ends during a write, the write may still be committed later.
     unfinished_changes: Arc<Mutex<BTreeMap<NodeId, u64>>>,
     /// The end of the extra time that nodes get to reconnect after a restart of the whole cluster.
     /// Their tasks are not replaced before then. `None` if there was no such restart.
@@ -118,6 +133,7 @@ pub(crate) struct Dispatcher {
 #[derive(Clone, Copy, Debug)]
 struct Deadline {
     at: Instant,
+    /// The number of the session that may extend the deadline.
     session: u64,
     /// The time of the node's last message, or else of the election.
     heard_at: Instant,
@@ -144,7 +160,7 @@ impl Dispatcher {
         let tables = store.view();
         let grace = heartbeat_period(&tables) * GRACE_PERIODS + TAKEOVER_GRACE;
         let at = Instant::now() + grace;
-        let deadlines = tables.nodes.iter().map(|node| (node.id, Deadline::new(at, 0))).collect();
+        let deadlines = tables.nodes.iter().map(|node| (node.id, Deadline::new(at, NO_SESSION))).collect();
         let statuses = StatusWriter::spawn(store.clone(), stop.clone());
         let restarted_until = is_restart.then(|| Instant::now() + RESTART_GRACE);
         let deadlines = Arc::new(Mutex::new(deadlines));
@@ -170,7 +186,7 @@ impl Dispatcher {
         let deadline = self.deadlines().get(&node.id).copied();
         Contact {
             silence: deadline.map_or(Duration::MAX, |deadline| deadline.heard_at.elapsed()),
-            has_session: deadline.is_some_and(|deadline| deadline.session != 0),
+            has_session: deadline.is_some_and(|deadline| deadline.session != NO_SESSION),
             is_leader: node.raft.as_ref().is_some_and(|raft| raft.raft_id == self.store.raft_id()),
         }
     }
@@ -190,7 +206,7 @@ impl Dispatcher {
 
     /// Marks each node that misses its deadline as down. Runs while this manager is the leader.
     pub(crate) async fn watch_deadlines(&self, rounds: Loop) {
-        let mut tick = tokio::time::interval(Duration::from_millis(100));
+        let mut tick = tokio::time::interval(DEADLINE_CHECK_INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
         let mut last = Instant::now();
         loop {
@@ -199,7 +215,7 @@ impl Dispatcher {
             let now = Instant::now();
             let slept = now.duration_since(last);
             last = now;
-            if slept > Duration::from_millis(500) {
+            if slept > STALL_MIN {
                 // This process was suspended or overloaded and may have missed heartbeats: give all
                 // nodes more time.
                 for deadline in self.deadlines().values_mut() {
@@ -208,16 +224,15 @@ impl Dispatcher {
                 }
                 continue;
             }
-            let overdue: BTreeMap<NodeId, Deadline> = {
-                let mut deadlines = self.deadlines();
-                deadlines.extract_if(.., |_, deadline| deadline.at < now).collect()
-            };
-            for batch in Vec::from_iter(overdue).chunks_mut(DOWN_BATCH_MAX) {
+
+            let mut overdue: Vec<_> = self.deadlines().extract_if(.., |_, deadline| deadline.at < now).collect();
+            for batch in overdue.chunks_mut(DOWN_BATCH_MAX) {
                 let Err(error) = rounds.step(self.mark_down(batch)).await else { continue };
                 for (node, deadline) in batch {
                     if deadline.record_failure() {
                         tracing::warn!(%node, error = with_causes(&error), "cannot mark a node as down: retrying until the managers have a quorum");
                     }
+                    // Try again at the next check, unless the node has started a new session meanwhile.
                     self.deadlines().entry(*node).or_insert(*deadline);
                 }
             }
@@ -233,18 +248,22 @@ impl Dispatcher {
             let mut transaction = Transaction::new(now);
             let mut marked = Vec::new();
             for (id, deadline) in overdue {
-                // A node that is out of service is down already. Now even its last tasks and its address are lost.
+                // A node that is out of service already counts as down, but has kept some tasks and its address. Now that
+                // it is silent, turn it into an ordinary node that is down.
                 if let Some(node) = tables.nodes.get(*id).filter(|node| node.restrictions.is_out_of_service) {
-                    // The tasks that it kept have written until now, which counts against the `max-loss` of a failover.
+                    // Reset `since`: its tasks have written data until now, and a failover computes its loss from that.
                     let status = NodeStatus { since: now, keeps_tasks_until: now.plus(delay), ..node.status.clone() };
                     transaction.update(Node { restrictions: Default::default(), status, ..Node::clone(node) });
                 }
                 let Some(node) = tables.nodes.get(*id).filter(|node| node.status.state != NodeState::Down) else {
                     continue;
                 };
-                let restarted_until = self.restarted_until.filter(|_| deadline.session == 0);
-                let grace =
-                    restarted_until.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()));
+
+                // After a restart of the whole cluster, a node that has not connected yet may still be booting.
+                let grace = match self.restarted_until {
+                    Some(until) if deadline.session == NO_SESSION => until.saturating_duration_since(Instant::now()),
+                    _ => Duration::ZERO,
+                };
                 let message = if node.description.is_shutting_down { "it was shut down" } else { "heartbeat failure" };
                 let status = NodeStatus {
                     state: NodeState::Down,
@@ -289,7 +308,8 @@ impl Dispatcher {
             () = replaced.cancelled() => Err(Status::aborted("the node has started a newer session")),
             ended = async {
                 Box::pin(self.register(session, peer.key, *description, bulk_port)).await?;
-                self.extend_deadline(id, session.number, heartbeat_period(&self.store.view()), true);
+                self.start_deadline(id, session.number, heartbeat_period(&self.store.view()));
+                // The first assignments must include everything that was committed before the session began.
                 self.inboxes.wait_until_announced(self.store.view().index).await;
                 self.run_session(session, &mut from_worker, to_worker).await
             } => ended,
@@ -312,8 +332,11 @@ impl Dispatcher {
         }
     }
 
-    /// Gives a host the session of its node, or records that the host was refused. The token is cancelled when a newer
-    /// session starts.
+    /// Gives a host the session of its node. Returns the session, and a token that is cancelled when a newer session
+    /// starts.
+    ///
+    /// Fails if the host has a key that the node has replaced, or if another host has the session. That happens when a
+    /// server is copied or restored from a snapshot.
     async fn admit(&self, peer: PeerIdentity, host: NodeHost) -> Result<(Session, CancellationToken), Status> {
         let id = peer.node();
         let tables = self.store.view();
@@ -321,6 +344,7 @@ impl Dispatcher {
         let host = NodeHost { addr: address_of(node, host.addr), ..host };
         let session = Session { node: id, number: rand::random(), host };
         let reason = if trust::admits(&node.trust, host, peer.key) {
+            // A host that an admin has chosen takes the session over immediately. Others wait until it is silent.
             let is_chosen = node.trust.chosen == Some(host);
             let silence_max = if is_chosen { Duration::ZERO } else { heartbeat_period(&tables) * HOLD_PERIODS };
             match self.sessions().claim(session, silence_max, Instant::now()) {
@@ -332,6 +356,7 @@ impl Dispatcher {
             RefusalReason::Replaced
         };
 
+        // Record the refusal, so that `skep why` can show it.
         let recorded = self.store.update(|tables| {
             let mut transaction = Transaction::new(Timestamp::from_system(SystemTime::now()));
             let node = tables.nodes.get(id).ok_or_else(|| unknown(id))?;
@@ -367,22 +392,24 @@ impl Dispatcher {
         let mut assigned = SentAssignments::default();
         let mut last_message = Instant::now();
         let mut writes = Writes::default();
-        let mut has_ended = false;
+        let mut worker_has_closed = false;
         loop {
-            // Send changes after each write, so that a busy worker cannot starve them, and they never overtake its reply.
             lowest.mark_unchanged();
+            // Alternate between sending changes and writing the worker's messages. A busy worker then cannot starve the
+            // changes, and a change that a write has caused never arrives before the reply to that write.
             if !writes.is_running() {
-                if !has_ended {
+                if !worker_has_closed {
                     Box::pin(self.send_pending(own, &mut assigned, &mut sent, to_worker)).await?;
                 }
                 writes.start_next(self, own);
             }
-            if has_ended && !writes.is_running() {
+            // Finish the worker's last writes before the session ends.
+            if worker_has_closed && !writes.is_running() {
                 return Ok(());
             }
 
-            let waiting = assigned.waits_until().filter(|_| !writes.is_running());
-            let may_read = !has_ended && writes.has_room();
+            let delayed_stop = assigned.waits_until().filter(|_| !writes.is_running());
+            let may_read = !worker_has_closed && writes.has_room();
             let silence = IDLE_TIMEOUT_MIN.max(sent.period * GRACE_PERIODS);
             tokio::select! {
                 // Handle received messages before checking the idle timeout.
@@ -402,14 +429,14 @@ impl Dispatcher {
                                 writes.push(write);
                             }
                         }
-                        None => has_ended = true,
+                        None => worker_has_closed = true,
                     }
                 }
                 () = wakeup.notified() => {}
                 // The worker is told to stop a task only once all nodes have stopped routing to the
                 // task, or after a timeout. The next two branches wait for these two events.
-                _ = lowest.changed(), if waiting.is_some() || sent.withdrawal == Withdrawal::Awaited => {}
-                () = sleep_until(waiting) => {}
+                _ = lowest.changed(), if delayed_stop.is_some() || sent.withdrawal == Withdrawal::Awaited => {}
+                () = sleep_until(delayed_stop) => {}
                 () = tokio::time::sleep_until(last_message + silence) => {
                     return Err(Status::deadline_exceeded("received no message for too long"));
                 }
@@ -429,6 +456,8 @@ impl Dispatcher {
         if announced.tables.nodes.get(id).is_some_and(|node| node.trust.excludes(host)) {
             return Err(Status::aborted("an admin has chosen another host for this node"));
         }
+
+        // Send the networks before the tasks, which need them.
         if std::mem::take(&mut sent.needs_all_objects) {
             sent.objects = SentObjects::default();
             pending.objects = NetworkObjectChanges::everything();
@@ -443,12 +472,15 @@ impl Dispatcher {
                 self.inboxes.record(id, session, sent.objects.revision());
             }
         }
-        if self.verifies && std::mem::replace(&mut sent.verified, announced.tables.index) != announced.tables.index {
+        if self.verifies && sent.verified != announced.tables.index {
+            sent.verified = announced.tables.index;
             sent.objects.verify(&announced, id);
         }
+
         if pending.assignments || assigned.waits_until().is_some() {
             self.send_changes(id, &announced, assigned, sent, to_worker).await?;
         }
+
         // A node that shuts down waits until all nodes have stopped routing to its tasks.
         if let Some(node) = announced.tables.nodes.get(id).filter(|node| node.description.is_shutting_down)
             && sent.withdrawal != Withdrawal::Confirmed
@@ -498,39 +530,49 @@ impl Dispatcher {
         let unfinished = || self.unfinished_changes.lock().expect("no thread panics while holding the lock");
         let number = unfinished().get(&id).map_or(0, |earlier| earlier + 1);
         unfinished().insert(id, number);
-        // The stored node may look right only because an earlier change is still in the log. A write comes after that
-        // change, conflicts with it, and is repeated.
+        // An earlier write may still be in the log, and would overwrite the node later. So write even if the stored node
+        // looks right. This write then conflicts with the earlier one, and is repeated on top of it.
         let follows_unfinished = number > 0;
+
         let changed = self.store.update(|tables| {
             let mut transaction = Transaction::new(Timestamp::from_system(SystemTime::now()));
             let node = tables.nodes.get(id).ok_or_else(|| unknown(id))?;
-            let now = change(node)?;
-            let admitted = tables.cluster().map(|cluster| cluster.version.admit(now.description.cluster_version));
-            admitted.transpose().map_err(|error| Status::permission_denied(error.to_string()))?;
-            if now != **node || follows_unfinished {
-                check_keys(tables, &now).map_err(|error| reject(id, &error))?;
-                transaction.update(now);
+            let new_node = change(node)?;
+            if let Some(cluster) = tables.cluster() {
+                let admitted = cluster.version.admit(new_node.description.cluster_version);
+                admitted.map_err(|error| Status::permission_denied(error.to_string()))?;
+            }
+            if new_node != **node || follows_unfinished {
+                check_keys(tables, &new_node).map_err(|error| reject(id, &error))?;
+                transaction.update(new_node);
             }
             Ok((transaction, ()))
         });
         let result = changed.await;
-        // A change that this function has refused was not proposed, but says nothing about earlier ones.
-        let has_ended = result.is_ok() || matches!(result, Err(UpdateError::Caller(_))) && !follows_unfinished;
+
+        let is_nothing_pending = match result {
+            Ok(()) => true,
+            // This write was never proposed, but an earlier one may still be pending.
+            Err(UpdateError::Caller(_)) => !follows_unfinished,
+            // This write may still be committed.
+            Err(UpdateError::Propose(_)) => false,
+        };
         let mut unfinished = unfinished();
-        if has_ended && unfinished.get(&id) == Some(&number) {
+        if is_nothing_pending && unfinished.get(&id) == Some(&number) {
             unfinished.remove(&id);
         }
         result.map_err(write_failed)
     }
 
-    /// Sets the deadline for the node's next message to [`GRACE_PERIODS`] times `period` from now.
-    /// If `new` is true, `session` has just started and takes over the deadline. Otherwise, does
-    /// nothing unless the deadline already belongs to `session`.
-    fn extend_deadline(&self, id: NodeId, session: u64, period: Duration, new: bool) {
-        let at = Instant::now() + period * GRACE_PERIODS;
-        let mut deadlines = self.deadlines();
-        if new || deadlines.get(&id).is_some_and(|deadline| deadline.session == session) {
-            deadlines.insert(id, Deadline::new(at, session));
+    /// Sets the deadline for the first message of a new session. The node's earlier sessions can no longer extend it.
+    fn start_deadline(&self, id: NodeId, session: u64, period: Duration) {
+        self.deadlines().insert(id, Deadline::new(Instant::now() + period * GRACE_PERIODS, session));
+    }
+
+    /// Moves the node's deadline to [`GRACE_PERIODS`] times `period` from now, if the deadline belongs to `session`.
+    fn extend_deadline(&self, id: NodeId, session: u64, period: Duration) {
+        if let Some(deadline) = self.deadlines().get_mut(&id).filter(|deadline| deadline.session == session) {
+            *deadline = Deadline::new(Instant::now() + period * GRACE_PERIODS, session);
         }
     }
 
@@ -555,7 +597,7 @@ impl Dispatcher {
         if current.is_none() || (node.status.state == NodeState::Down && !node.restrictions.is_out_of_service) {
             return Err(Status::aborted("the node was marked as down: start a new session"));
         }
-        self.extend_deadline(id, session, sent.period, false);
+        self.extend_deadline(id, session, sent.period);
         match message.kind {
             Some(worker_message::Kind::Statuses(batch)) => Ok(Some(Write::Statuses(batch))),
             Some(worker_message::Kind::Description(bytes)) => Ok(Some(Write::Description(bytes))),
@@ -567,26 +609,7 @@ impl Dispatcher {
                 send(to_worker, manager_message::Kind::Pong(Pong {})).await.map(|()| None)
             }
             Some(worker_message::Kind::NetworkObjectsApplied(applied)) => {
-                if sent.unapplied.is_some_and(|unapplied| unapplied <= applied.revision) {
-                    sent.unapplied = None;
-                }
-                // Commits after the last message have changed nothing for this node.
-                let revision = if sent.unapplied.is_none() { sent.objects.revision() } else { applied.revision };
-                self.inboxes.record(id, session, revision);
-                // A node with another version has other fields in its objects, and so other digests.
-                let version = self.store.view().nodes.get(id).map(|node| node.description.cluster_version);
-                if applied.digests.is_empty() || version != Some(ClusterVersion::LATEST) {
-                    return Ok(None);
-                }
-                let digests =
-                    encoding::decode(&applied.digests).map_err(|error| Status::invalid_argument(error.to_string()))?;
-                let different = sent.objects.differences(&self.store.view(), applied.revision, &digests);
-                if different.is_empty() {
-                    return Ok(None);
-                }
-                tracing::warn!(node = %id, networks = different.join(", "), "a node's network state differs from the leader's: resending the full state");
-                sent.needs_all_objects = true;
-                Ok(None)
+                self.record_applied_objects(id, session, &applied, sent).map(|()| None)
             }
             Some(worker_message::Kind::LeaseRequest(request)) => match self.grant_leases(id, request.number).await {
                 Some(grant) => send(to_worker, manager_message::Kind::LeaseGrant(grant)).await.map(|()| None),
@@ -598,12 +621,43 @@ impl Dispatcher {
         }
     }
 
+    /// Handles a worker's confirmation that it has applied the state of its networks up to a revision.
+    fn record_applied_objects(
+        &self,
+        id: NodeId,
+        session: u64,
+        applied: &NetworkObjectsApplied,
+        sent: &mut SentState,
+    ) -> Result<(), Status> {
+        if sent.unapplied.is_some_and(|unapplied| unapplied <= applied.revision) {
+            sent.unapplied = None;
+        }
+        // If the worker has applied all that it was sent, it is also up to date with the commits that did not concern it.
+        let revision = if sent.unapplied.is_none() { sent.objects.revision() } else { applied.revision };
+        self.inboxes.record(id, session, revision);
+
+        // Compare the worker's digests with the leader's. Another version of Skep has other fields, and so other digests.
+        let version = self.store.view().nodes.get(id).map(|node| node.description.cluster_version);
+        if applied.digests.is_empty() || version != Some(ClusterVersion::LATEST) {
+            return Ok(());
+        }
+        let digests = encoding::decode(&applied.digests).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let different = sent.objects.differences(&self.store.view(), applied.revision, &digests);
+        if !different.is_empty() {
+            tracing::warn!(node = %id, networks = different.join(", "), "a node's network state differs from the leader's: resending the full state");
+            sent.needs_all_objects = true;
+        }
+        Ok(())
+    }
+
     /// Returns the leases of a node, or `None` if this manager cannot confirm that it still leads.
     async fn grant_leases(&self, node: NodeId, number: u64) -> Option<LeaseGrant> {
         // A single manager is always the leader. Skip the check through Raft, which may be waiting for the disk.
         if !self.store.members().iter().map(|(id, _)| *id).eq([self.store.raft_id()]) {
             let index = tokio::time::timeout(LEASE_READ_TIMEOUT, self.store.read_index()).await.ok()?.ok()?;
-            self.store.wait_applied(index, LEASE_READ_TIMEOUT).await.then_some(())?;
+            if !self.store.wait_applied(index, LEASE_READ_TIMEOUT).await {
+                return None;
+            }
         }
         let tables = self.store.view();
         let tasks = leases::grants(&tables, node).iter().map(|task| task.to_bytes().to_vec()).collect();
@@ -624,13 +678,14 @@ impl Dispatcher {
         let node = tables.nodes.get(id).ok_or_else(|| removed(id))?;
         let lowest = *self.inboxes.lowest().borrow();
         let now = Timestamp::from_system(SystemTime::now());
-        // The tasks of a removed service stop at once. A service that takes over their volumes only
-        // waits for them once the worker knows that they are stopping.
+        // The stop of a task is delayed until other nodes no longer route to it, unless its service was removed. A new
+        // service may be about to use the same volumes, and the worker only makes it wait for tasks that are stopping.
         let is_removed = |task: &Task| tables.services.get(task.service_id).is_none_or(|service| service.removed);
         let delay = |task: &Task| inboxes::stop_delayed_until(task, lowest, now).filter(|_| !is_removed(task));
         for part in assigned.update(tables, id, delay) {
             send(to_worker, manager_message::Kind::Assignments(part)).await?;
         }
+
         if *managers != sent.managers {
             send(to_worker, manager_message::Kind::Managers(managers.clone())).await?;
             sent.managers.clone_from(managers);
@@ -641,11 +696,13 @@ impl Dispatcher {
             send(to_worker, manager_message::Kind::Role(role.organizational_unit().into())).await?;
             sent.role = Some(role);
         }
+
+        // The worker renews its certificate when the root CA changes, or when its key must be replaced.
         if let Some(cluster) = tables.cluster() {
             let root = &cluster.root_ca.certificate_pem;
             let signing = &cluster.signing_root().certificate_pem;
             let key_to_renew = node.trust.key_to_renew();
-            if (root, signing) != (&sent.trust.0, &sent.trust.1) || key_to_renew != sent.key_to_renew {
+            if *root != sent.trusted_root || *signing != sent.signing_root || key_to_renew != sent.key_to_renew {
                 let issuer = IssuerInfo::from_pem(signing).map_err(|error| Status::internal(error.to_string()))?;
                 let trust = Trust {
                     root_certificate_pem: root.clone().into_bytes(),
@@ -653,7 +710,8 @@ impl Dispatcher {
                     key_to_renew: key_to_renew.map(|key| key.id.to_bytes().to_vec()).unwrap_or_default(),
                 };
                 send(to_worker, manager_message::Kind::Trust(trust)).await?;
-                sent.trust = (root.clone(), signing.clone());
+                sent.trusted_root.clone_from(root);
+                sent.signing_root.clone_from(signing);
                 sent.key_to_renew = key_to_renew;
             }
         }
@@ -672,8 +730,9 @@ struct SentState {
     period: Duration,
     managers: Managers,
     role: Option<NodeRole>,
-    /// The trusted root certificate, and the root certificate that signs new certificates.
-    trust: (String, String),
+    trusted_root: String,
+    /// The root certificate that signs new certificates. It differs from `trusted_root` during a rotation.
+    signing_root: String,
     key_to_renew: Option<NodeKey>,
     objects: SentObjects,
     /// The revision of the latest network update that was sent to the worker but not yet confirmed.
@@ -729,11 +788,12 @@ fn refusal(node: &Node, host: NodeHost, reason: RefusalReason) -> Status {
     ))
 }
 
-/// Returns the error for a node that is not in the store. Unlike [`removed`], it does not make the node leave.
+/// Returns the error for a node that is not in the store. The node keeps trying to connect.
 fn unknown(node: NodeId) -> Status {
     Status::permission_denied(format!("node {node} was removed from the cluster"))
 }
 
+/// Returns the error for a node that was removed during its session. The node then leaves the cluster.
 fn removed(node: NodeId) -> Status {
     Status::not_found(format!("node {node} was removed from the cluster"))
 }

@@ -30,6 +30,7 @@ impl ManagerContext {
     pub(crate) async fn execute(&self, principal: Principal, command: Command) -> Result<Outcome, ControlError> {
         let request = RequestId::random();
         let deadline = tokio::time::Instant::now() + LEADER_TIMEOUT;
+        // The error of the last attempt whose outcome is unknown, if there was one.
         let mut unknown = None;
         loop {
             let error = match self.try_execute(request, principal, &command).await {
@@ -37,6 +38,7 @@ impl ManagerContext {
                 Err(error) => error,
             };
             match error.reason {
+                // The attempt had no effect, so it is safe to repeat.
                 ControlErrorKind::NotLeader => {}
                 ControlErrorKind::Unknown => unknown = Some(error),
                 // An error such as "already exists" can mean that an earlier attempt has succeeded.
@@ -76,15 +78,26 @@ impl ManagerContext {
             };
         }
         let addr = leadership.leader_addr.ok_or_else(ControlError::not_leader)?;
+        self.forward(&addr, request, principal, command).await
+    }
+
+    /// Sends a command to the leader at `addr`, and waits for its answer or for the election of another leader.
+    async fn forward(
+        &self,
+        addr: &str,
+        request: RequestId,
+        principal: Principal,
+        command: &Command,
+    ) -> Result<Outcome, ControlError> {
         let channel =
-            self.channels.to(&addr).map_err(|error| ControlError::new(ControlErrorKind::Unavailable, error))?;
+            self.channels.to(addr).map_err(|error| ControlError::new(ControlErrorKind::Unavailable, error))?;
         let mut client = ControlClient::new(channel).max_decoding_message_size(MESSAGE_LEN_MAX);
         let message =
             ControlMessage { body: encoding::encode(&(principal, command)), request_id: request.to_bytes().to_vec() };
         let answer = tokio::select! {
             answer = tokio::time::timeout(FORWARD_TIMEOUT, client.execute(message)) => answer,
             () = async {
-                self.wait_for_leader_change(&addr).await;
+                self.wait_for_leader_change(addr).await;
                 tokio::time::sleep(LATE_REPLY_TIMEOUT).await;
             } => return Err(unknown_outcome("another manager was elected")),
         };
@@ -101,8 +114,10 @@ impl ManagerContext {
 /// the reason `Unknown` if the leader may have executed the command.
 fn failed_call(status: &Status) -> ControlError {
     match status.code() {
+        // The other manager is not the leader, or never got the command.
         Code::FailedPrecondition => ControlError::not_leader(),
         _ if was_not_sent(status) => ControlError::not_leader(),
+        // It has refused the call before it looked at the command.
         Code::Unauthenticated
         | Code::PermissionDenied
         | Code::NotFound

@@ -62,7 +62,7 @@ impl std::fmt::Debug for ExternalClients {
     }
 }
 
-/// One period of leadership.
+/// One period in which this manager is the leader.
 #[derive(Clone)]
 pub(crate) struct Term {
     pub(crate) loops: Loops,
@@ -158,7 +158,7 @@ async fn remove_nodes(store: &Store) -> Result<Next, ControlError> {
     Ok(Next::Change(wakeup.time()))
 }
 
-/// Takes a step of `skep node reboot`, and hands over the leadership before this manager's own.
+/// Takes the next step of `skep node reboot`. Hands over the leadership before this manager reboots.
 async fn reboot_nodes(store: &Store) -> Result<Next, ControlError> {
     if reboots::current(&store.view()).is_none() {
         return Ok(Next::Change(None));
@@ -177,6 +177,7 @@ async fn reboot_nodes(store: &Store) -> Result<Next, ControlError> {
 /// Runs the orchestrator after each change of the store, and at the time that it has requested in its last plan.
 async fn orchestrate(runner: Runner, store: Store, verifies_plans: bool) {
     let make_plan = if verifies_plans { Planner::plan_and_verify } else { Planner::plan };
+    // The planner, and whether the store has rejected its last plan. The lock only lets the closure change them.
     let state = Mutex::new((Planner::default(), false));
     let round = || async {
         let (planner, was_rejected) = &mut *state.lock().await;

@@ -1,4 +1,4 @@
-//! Writes the leader's decisions to the store.
+//! Proposes the leader's decisions to the Raft log.
 
 use std::time::Duration;
 
@@ -13,8 +13,9 @@ use tokio::time::Instant;
 /// How long a demotion waits for answers from the managers that would remain.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 const ANSWER_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The number of tasks, services and nodes from which a command may take long enough to delay Raft's heartbeats. In a
-/// smaller cluster, handing the thread's other work to another thread takes longer than most commands.
+/// The number of tasks, services and nodes from which a command can run long enough to delay Raft's heartbeats. From
+/// this size on, the runtime moves its other work to another thread first. Below it, that would take longer than the
+/// command.
 const LARGE_CLUSTER: usize = 200;
 
 /// Validates a command and writes its change. Returns once the change is applied on this manager.
@@ -38,10 +39,10 @@ pub(crate) async fn execute(
     Ok(outcome)
 }
 
-/// Writes the transaction of `plan`, which may demote a manager.
+/// Writes the transaction of `plan`, which may demote a manager and must then know that the others still form a quorum.
 ///
-/// A manager that has just stopped still looks healthy. Therefore, only managers count that answer
-/// the leader after this call. It waits for them if `plan` needs their answers.
+/// A manager that has just stopped still looks healthy. So `plan` only sees those managers as reachable that have
+/// answered the leader since this call began. If that is too few, `plan` runs again for up to [`ANSWER_TIMEOUT`].
 pub(crate) async fn update_with_quorum<T>(
     store: &Store,
     plan: impl Fn(&Tables, &Quorum) -> Result<(Transaction, T), ControlError>,
@@ -53,11 +54,17 @@ pub(crate) async fn update_with_quorum<T>(
             let reachable = store.reachable(start.elapsed());
             let quorum = Quorum { leader: store.raft_id(), voters, reachable, ..Quorum::default() };
             let planned = plan(tables, &quorum);
-            match quorum.has_refused.into_inner() {
-                true if !store.leadership().borrow().is_leader => Err(ControlError::not_leader()),
-                true if start.elapsed() < ANSWER_TIMEOUT => Ok((Transaction::default(), None)),
-                _ => planned.map(|(transaction, outcome)| (transaction, Some(outcome))),
+
+            let needs_more_answers = quorum.has_refused.into_inner();
+            // Only a leader gets answers, so waiting would not help.
+            if needs_more_answers && !store.leadership().borrow().is_leader {
+                return Err(ControlError::not_leader());
             }
+            // Write nothing, and try again.
+            if needs_more_answers && start.elapsed() < ANSWER_TIMEOUT {
+                return Ok((Transaction::default(), None));
+            }
+            planned.map(|(transaction, outcome)| (transaction, Some(outcome)))
         });
         match written.await.map_err(to_control_error)? {
             Some(outcome) => return Ok(outcome),
@@ -76,6 +83,7 @@ pub(crate) fn to_control_error(error: UpdateError<ControlError>) -> ControlError
         ProposeError::Refused(rejection) => rejection.into(),
         ProposeError::NotLeader { .. } => ControlError::new(ControlErrorKind::NotLeader, error),
         ProposeError::TooLarge(_) => ControlError::invalid(error),
+        // The entry may be in the log, and may still be committed.
         ProposeError::TimedOut(_) | ProposeError::Stopped(_) => ControlError::new(ControlErrorKind::Unknown, error),
     }
 }

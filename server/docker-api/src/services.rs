@@ -66,7 +66,7 @@ pub(super) async fn list(state: State, Query(query): Query<ListQuery>) -> Result
     Ok(Json(skep_raft_store::compute(|| matching.map(described).collect())))
 }
 
-/// Converts a service for a client.
+/// Converts a stored service to the form in which the Engine API returns it.
 fn describe(service: &Service) -> api::Service {
     let mut described = api::Service::from(service);
     for spec in std::iter::once(&mut described.spec).chain(&mut described.previous_spec) {
@@ -94,42 +94,49 @@ fn read_spec(body: &JsonBody) -> Result<ServiceSpec, ApiError> {
     Ok(spec)
 }
 
-/// Returns an error if a program on this host listens on a port that the service publishes,
-/// unless a spec in `before` has already published it.
+/// Checks that the ports that a service publishes through the routing mesh are free on this host. Skips the ports that
+/// a spec in `before` already publishes.
+///
+/// # Errors
+///
+/// Returns a conflict if a container, the cluster itself or another program uses one of the ports.
 pub fn check_ports(state: &State, spec: &ServiceSpec, before: &[&ServiceSpec]) -> Result<(), ApiError> {
     let is_new = |port: &&PortConfig| {
         let mut existing = before.iter().flat_map(|spec| spec.ingress_ports());
         port.published_port != 0 && !existing.any(|old| old.published_port == port.published_port)
     };
     for port in spec.ingress_ports().filter(is_new) {
-        for container in state.engine.containers().list() {
-            let skep_engine::ContainerState::Running(running) = &container.state else { continue };
-            // A task may still hold the port while its service changes from host mode to ingress.
-            let is_task = container.config.labels.contains_key(skep_worker::TASK_ID_LABEL);
-            if !is_task
-                && running
-                    .ports
-                    .iter()
-                    .any(|used| used.protocol == port.protocol && used.host_port == port.published_port)
-            {
-                let number = port.published_port;
-                let name = &container.config.name;
-                return Err(ApiError::conflict(format!("port {number} is used by container {name} on this host")));
-            }
+        let number = port.published_port;
+        if let Some(name) = container_on_port(state, port) {
+            return Err(ApiError::conflict(format!("port {number} is used by container {name} on this host")));
         }
-        let is_reserved =
-            state.engine.networks().cluster_ports().is_some_and(|ports| ports.udp.contains(&port.published_port));
+        let is_reserved = state.engine.networks().cluster_ports().is_some_and(|ports| ports.udp.contains(&number));
         if port.protocol == Protocol::Udp && is_reserved {
-            let number = port.published_port;
             return Err(ApiError::conflict(format!(
                 "port {number}/udp is used by the cluster: choose another published port"
             )));
         }
-        check_published(port.protocol, port.host_ip, port.published_port).map_err(ApiError::conflict)?;
+        check_published(port.protocol, port.host_ip, number).map_err(ApiError::conflict)?;
     }
     Ok(())
 }
 
+/// Returns the name of a running container on this host that publishes the same port.
+fn container_on_port(state: &State, port: &PortConfig) -> Option<String> {
+    for container in state.engine.containers().list() {
+        let skep_engine::ContainerState::Running(running) = &container.state else { continue };
+        // A task may still hold the port while its service changes from host mode to ingress.
+        if container.config.labels.contains_key(skep_worker::TASK_ID_LABEL) {
+            continue;
+        }
+        if running.ports.iter().any(|used| used.protocol == port.protocol && used.host_port == port.published_port) {
+            return Some(container.config.name.clone());
+        }
+    }
+    None
+}
+
+/// Handles `POST /services/create`. Answers when the service is stored, before it has any tasks.
 pub(super) async fn create(
     state: State,
     caller: Caller,
@@ -137,25 +144,35 @@ pub(super) async fn create(
     body: JsonBody,
 ) -> Result<(axum::http::StatusCode, Json<api::CreateResponse>), ApiError> {
     let mut spec = read_spec(&body)?;
+    // Docker's clients can only give Skep's own settings as labels.
     setting_labels::apply_to_service(&mut spec)?;
     set_registry_auth(&mut spec, registry_auth(&headers)?);
     check_ports(&state, &spec, &[])?;
+
+    // Replace the image's tag with a digest, so that all nodes run the same image.
     let application = requested_application(&spec.labels);
     let scope = ImageScope::of(&state, &caller, application.as_deref().unwrap_or_default()).await?.for_name(&spec.name);
     let mut warnings = Vec::from_iter(images::pin(&state, &scope, &mut spec).await?);
-    warnings.extend(warnings::for_spec(&state, &spec, None));
-    let tables = state.swarm.manager().await?.stale_view();
-    warnings.extend(skep_manager_core::managed_volumes::empty_start_warnings(&tables, &spec));
 
-    let owner = application.as_ref().and_then(|name| tables.applications.by_name(name)).map(|it| it.owner());
-    warnings.extend(skep_manager_core::problems::socket_warning(&tables, owner.unwrap_or_default(), &spec));
+    // These checks only warn, so a state that may be slightly outdated is good enough.
+    warnings.extend(warnings::for_spec(&state, &spec, None));
+    let manager = state.swarm.manager().await?;
+    let before = manager.stale_view();
+    warnings.extend(skep_manager_core::managed_volumes::empty_start_warnings(&before, &spec));
+    let stored_application = application.as_ref().and_then(|name| before.applications.by_name(name));
+    let owner = stored_application.map(|application| application.owner()).unwrap_or_default();
+    warnings.extend(skep_manager_core::problems::socket_warning(&before, owner, &spec));
+
+    // Keep the tasks away from nodes whose CPU architecture the image does not support.
     platforms::restrict(&state, &[], &mut spec).await?;
-    let outcome =
-        state.swarm.manager().await?.execute(caller.principal(), Command::CreateService { application, spec }).await?;
-    warnings.extend(trust_warnings(&tables, &*state.swarm.manager().await?.read().await?));
+
+    // The leader validates the spec, checks the caller's rights, and stores the service.
+    let outcome = manager.execute(caller.principal(), Command::CreateService { application, spec }).await?;
+    warnings.extend(trust_warnings(&before, &*manager.read().await?));
     Ok((axum::http::StatusCode::CREATED, Json(api::CreateResponse { id: created(outcome), warnings })))
 }
 
+/// Returns the ID of the object that a command has created, or an empty string if it has created none.
 pub fn created(outcome: Outcome) -> String {
     match outcome {
         Outcome::Created(id) => id,
@@ -242,7 +259,7 @@ fn keep_own_fields(spec: &mut ServiceSpec, before: &ServiceSpec, removed: &str) 
     }
     if spec.volume_policies.is_empty() && is_kept("VolumePolicies") {
         let mounts = &spec.task_template.container.mounts;
-        let kept = before.volume_policies.iter().filter(|it| mounts.iter().any(|mount| mount.source == it.volume));
+        let kept = before.volume_policies.iter().filter(|policy| mounts.iter().any(|mount| mount.source == policy.volume));
         spec.volume_policies = kept.cloned().collect();
     }
     if before.fresh_volumes && is_kept("FreshVolumes") {
@@ -261,19 +278,28 @@ fn keep_own_fields(spec: &mut ServiceSpec, before: &ServiceSpec, removed: &str) 
     if spec.task_template.ready.is_none() && before.task_template.ready.is_some() && is_kept("Ready") {
         Arc::make_mut(&mut spec.task_template).ready.clone_from(&before.task_template.ready);
     }
-    // Otherwise, any update with Docker's client would open such a port to everybody.
-    for port in spec.endpoint_spec.iter_mut().flat_map(|endpoint| &mut endpoint.ports).filter(|_| is_kept("PortLimits"))
-    {
-        let is_same = |old: &&PortConfig| (old.protocol, old.published_port) == (port.protocol, port.published_port);
-        let is_same_target = |old: &&PortConfig| port.published_port != 0 || old.target_port == port.target_port;
-        let Some(old) = before.ports().filter(is_same).find(is_same_target) else { continue };
+    if is_kept("PortLimits") {
+        keep_port_limits(spec, before);
+    }
+    if before.task_template.exclusive && is_kept("Exclusive") {
+        Arc::make_mut(&mut spec.task_template).exclusive = true;
+    }
+}
+
+/// Copies the host address and the allowlist of each published port from `before`, unless `spec` has its own.
+/// Otherwise, any update with Docker's client would open the port to everybody.
+fn keep_port_limits(spec: &mut ServiceSpec, before: &ServiceSpec) {
+    for port in spec.endpoint_spec.iter_mut().flat_map(|endpoint| &mut endpoint.ports) {
+        let is_same = |old: &&PortConfig| {
+            // The number 0 asks for any free port, so such ports can only be told apart by their targets.
+            let has_same_target = port.published_port != 0 || old.target_port == port.target_port;
+            old.protocol == port.protocol && old.published_port == port.published_port && has_same_target
+        };
+        let Some(old) = before.ports().find(is_same) else { continue };
         port.host_ip = port.host_ip.or(old.host_ip);
         if port.allow.is_empty() {
             port.allow.clone_from(&old.allow);
         }
-    }
-    if before.task_template.exclusive && is_kept("Exclusive") {
-        Arc::make_mut(&mut spec.task_template).exclusive = true;
     }
 }
 
@@ -307,6 +333,8 @@ pub(super) async fn update(
             let mut spec = read_spec(&body)?;
             keep_own_fields(&mut spec, &before.spec, &query.remove);
             setting_labels::apply_to_service(&mut spec)?;
+
+            // Without new credentials, the service keeps its old ones.
             let provided = registry_auth(&headers)?;
             let has_auth = !provided.is_empty();
             set_registry_auth(&mut spec, provided);
@@ -314,11 +342,15 @@ pub(super) async fn update(
                 spec.keep_registry_auth(auth_source(before, &query.registry_auth_from)?);
             }
             check_ports(&state, &spec, &[&before.spec])?;
+
+            // The leader checks the rights too, but the steps below already use the service's credentials.
             if let skep_http::Identity::User(user) = &caller.identity {
                 let subject = format!("service {}", before.spec.name);
                 skep_manager_core::access::check_change(&tables, user, before.owner, &subject)
                     .map_err(ApiError::forbidden)?;
             }
+
+            // A forced update looks for a newer local image with the same tag.
             let scope = ImageScope::new(
                 &state,
                 tables.clone(),
@@ -340,9 +372,9 @@ pub(super) async fn update(
             ServiceChange::Spec(Box::new(spec))
         }
         "previous" => {
-            if previous_version::restored_spec(before)
-                .zip(before.previous_spec.as_ref())
-                .is_some_and(|(restored, old)| restored.routes != old.routes || restored.ports().ne(old.ports()))
+            if let Some(restored) = previous_version::restored_spec(before)
+                && let Some(previous) = &before.previous_spec
+                && (restored.routes != previous.routes || restored.ports().ne(previous.ports()))
             {
                 let kept = "a rollback leaves routes, their authentication and allowlists as they are";
                 warnings.push(format!("{kept}: to change them, update the service"));
@@ -371,7 +403,7 @@ pub(super) async fn logs(
 
 /// Returns an error if another program on this host listens on a port that a service is about to
 /// publish. The routing mesh would take that program's connections, for example those of the SSH
-/// server. A port on one `address` leaves the others alone, such as 127.0.0.53 of systemd-resolved.
+/// server. With an `address`, programs on other addresses are no conflict, such as systemd-resolved on 127.0.0.53.
 fn check_published(protocol: Protocol, address: Option<Ipv4Addr>, port: u16) -> Result<(), String> {
     let socket = (address.unwrap_or(Ipv4Addr::UNSPECIFIED), port);
     let bound = match protocol {
@@ -379,7 +411,7 @@ fn check_published(protocol: Protocol, address: Option<Ipv4Addr>, port: u16) -> 
         Protocol::Udp => UdpSocket::bind(socket).map(drop),
         Protocol::Sctp => Ok(()),
     };
-    // Finding the owner reads the open files of all processes, which is too slow for a range of ports.
+    // Only look for the owner if the port is in use. That reads the open files of all processes, which is slow.
     if !is_in_use(&bound) {
         return Ok(());
     }
@@ -448,6 +480,7 @@ mod tests {
     fn protection_of_data_is_kept_unless_the_client_removes_it() {
         let read = |text: &str| serde_json::from_str::<ServiceSpec>(text).unwrap();
         let before = read(r#"{"TaskTemplate":{"Exclusive":true},"VolumePolicies":[{"Volume":"a"},{"Volume":"b"}]}"#);
+        // The new spec only mounts `a`, so the policy of `b` goes in any case. Expected: (exclusive, number of policies).
         for (removed, want) in [("Routes", (true, 1)), ("VolumePolicies,Exclusive", (false, 0))] {
             let mut spec = read(r#"{"TaskTemplate":{"ContainerSpec":{"Mounts":[{"Type":"volume","Source":"a"}]}}}"#);
             keep_own_fields(&mut spec, &before, removed);

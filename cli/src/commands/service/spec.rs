@@ -10,7 +10,7 @@ use skep_model::container::{ConfigReference, ContainerSpec, FileTarget, SecretRe
 use skep_model::generic_resource::GenericResource;
 use skep_model::service::UpdateConfig;
 use skep_model::task::{
-    ADDRESS_OPTION, NetworkAttachmentConfig, PlacementPreference, ResourceRequirements, RestartPolicy, SpreadOver,
+    ADDRESS_OPTION, NetworkAttachmentConfig, Placement, PlacementPreference, ResourceRequirements, RestartPolicy, SpreadOver,
 };
 use skep_model::units::{ByteSize, NanoCpus};
 use skep_model::{ServiceMode, ServiceSpec, TaskSpec};
@@ -284,6 +284,7 @@ impl UpdateConfigOverrides<'_> {
         changed.monitor = nanos(self.monitor)?.or(changed.monitor);
         replace(&mut changed.max_failure_ratio, self.ratio);
         replace(&mut changed.order, self.order.map(|name| parse_enum("order", name)).transpose()?);
+        // Leave an absent configuration absent if no option changes it.
         if changed != before {
             *config = Some(changed);
         }
@@ -314,7 +315,8 @@ impl ServiceSpecArgs {
         }
     }
 
-    /// Applies all options to a service spec.
+    /// Changes a spec as the options say. `service create` starts with an empty spec, and `service update` with the
+    /// current one, so an option that is not given must change nothing.
     pub(super) async fn apply(&self, client: &Client, spec: &mut ServiceSpec) -> anyhow::Result<()> {
         self.apply_mode(&mut spec.mode)?;
         self.schedule.apply(spec)?;
@@ -325,6 +327,7 @@ impl ServiceSpecArgs {
         spec.labels.extend(to_map(&self.label));
         routes::add(spec, &self.route)?;
         self.apply_update_options(spec)?;
+
         // Always send an endpoint spec: Traefik ignores the VIPs of services without an endpoint
         // mode.
         let endpoint = spec.endpoint_spec.get_or_insert_default();
@@ -333,6 +336,8 @@ impl ServiceSpecArgs {
             &mut endpoint.mode,
             self.endpoint_mode.as_ref().map(|name| parse_enum("endpoint mode", name)).transpose()?,
         );
+
+        // The spec refers to networks, secrets and configs by their IDs, which the daemon has to look up.
         let task = Arc::make_mut(&mut spec.task_template);
         for text in &self.network {
             let network = attachment(client, text).await?;
@@ -406,26 +411,9 @@ impl ServiceSpecArgs {
 
     fn apply_task(&self, task: &mut TaskSpec) -> anyhow::Result<()> {
         replace(&mut task.exclusive, self.exclusive);
-        let placement = &mut task.placement;
-        placement.constraints.extend(self.constraint.iter().cloned());
-        for text in &self.placement_pref {
-            let descriptor = text.strip_prefix("spread=").ok_or_else(|| {
-                anyhow::anyhow!("invalid placement preference {text:?}: expected spread=node.labels.KEY")
-            })?;
-            let spread = SpreadOver { spread_descriptor: descriptor.to_owned() };
-            placement.preferences.push(PlacementPreference { spread });
-        }
-        replace(&mut placement.max_replicas, self.replicas_max_per_node);
+        self.apply_placement(&mut task.placement)?;
         self.apply_resources(&mut task.resources)?;
-        let mut restart = task.restart_policy.clone().unwrap_or_default();
-        let condition = self.restart_condition.as_ref().map(|name| parse_enum("restart condition", name));
-        replace(&mut restart.condition, condition.transpose()?);
-        restart.delay = nanos(self.restart_delay.as_ref())?.or(restart.delay);
-        restart.max_attempts = self.restart_max_attempts.or(restart.max_attempts);
-        restart.window = nanos(self.restart_window.as_ref())?.or(restart.window);
-        if restart != RestartPolicy::default() || task.restart_policy.is_some() {
-            task.restart_policy = Some(restart);
-        }
+        self.apply_restart_policy(&mut task.restart_policy)?;
         if self.log_driver.is_some() || !self.log_opt.is_empty() {
             let driver = task.log_driver.get_or_insert_default();
             if let Some(name) = &self.log_driver {
@@ -436,6 +424,33 @@ impl ServiceSpecArgs {
             driver.options.extend(to_map(&self.log_opt));
         }
         self.apply_container(&mut task.container)
+    }
+
+    fn apply_placement(&self, placement: &mut Placement) -> anyhow::Result<()> {
+        placement.constraints.extend(self.constraint.iter().cloned());
+        for text in &self.placement_pref {
+            let descriptor = text.strip_prefix("spread=").ok_or_else(|| {
+                anyhow::anyhow!("invalid placement preference {text:?}: expected spread=node.labels.KEY")
+            })?;
+            let spread = SpreadOver { spread_descriptor: descriptor.to_owned() };
+            placement.preferences.push(PlacementPreference { spread });
+        }
+        replace(&mut placement.max_replicas, self.replicas_max_per_node);
+        Ok(())
+    }
+
+    fn apply_restart_policy(&self, policy: &mut Option<RestartPolicy>) -> anyhow::Result<()> {
+        let mut changed = policy.clone().unwrap_or_default();
+        let condition = self.restart_condition.as_ref().map(|name| parse_enum("restart condition", name));
+        replace(&mut changed.condition, condition.transpose()?);
+        changed.delay = nanos(self.restart_delay.as_ref())?.or(changed.delay);
+        changed.max_attempts = self.restart_max_attempts.or(changed.max_attempts);
+        changed.window = nanos(self.restart_window.as_ref())?.or(changed.window);
+        // Leave an absent policy absent if no option changes it. Any difference would replace all tasks.
+        if policy.is_some() || changed != RestartPolicy::default() {
+            *policy = Some(changed);
+        }
+        Ok(())
     }
 
     fn apply_resources(&self, resources: &mut ResourceRequirements) -> anyhow::Result<()> {
@@ -464,13 +479,19 @@ impl ServiceSpecArgs {
     }
 
     fn apply_container(&self, container: &mut ContainerSpec) -> anyhow::Result<()> {
-        // A name that has no value on the client either unsets the image's variable.
-        let given =
-            self.env.iter().map(|text| environment(std::slice::from_ref(text)).pop().unwrap_or_else(|| text.clone()));
-        for variable in environment(&file_lines(&self.env_files)?).into_iter().chain(given) {
+        // `--env` comes after the files, so it wins.
+        let mut variables = environment(&file_lines(&self.env_files)?);
+        for text in &self.env {
+            // `--env NAME` takes the value from the client's environment. If there is none, the bare name stays in the
+            // spec, and unsets the image's variable.
+            variables.push(environment(std::slice::from_ref(text)).pop().unwrap_or_else(|| text.clone()));
+        }
+        for variable in variables {
             container.env.retain(|before| name_of(before) != name_of(&variable));
             container.env.push(variable);
         }
+
+        // These options add to lists. A new mount or ulimit replaces an old one with the same target or name.
         container.labels.extend(to_map(&self.container_label));
         container.sysctls.extend(to_map(&self.sysctl));
         let mounts = self.mount.iter().map(|text| mount(text)).collect::<anyhow::Result<Vec<_>>>()?;
@@ -490,6 +511,8 @@ impl ServiceSpecArgs {
             add_missing(&mut dns.options, &self.dns_option);
             add_missing(&mut dns.search, &self.dns_search);
         }
+
+        // These options replace single values.
         replace(&mut container.hostname, self.hostname.clone());
         replace(&mut container.user, self.user.clone());
         replace(&mut container.dir, self.workdir.clone());
@@ -534,6 +557,7 @@ pub(crate) async fn with_digest(client: &Client, image: &str, local: LocalImageU
             pinned
         }
         Err(error) => {
+            // Do not repeat the same cause for each image.
             let cause = if has_warned_about(&error.to_string()) { String::new() } else { format!(" ({error})") };
             print_warning(format!(
                 "cannot resolve the digest of image {image}: nodes may run different versions of it{cause}"

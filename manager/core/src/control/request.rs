@@ -58,10 +58,14 @@ pub fn outcome_after_retry(
 /// Returns the outcome of `command` if `tables` already contain its effect. Returns `None` if they
 /// do not, or if the effect cannot be recognized, as for a rotation of join tokens.
 pub(super) fn existing_outcome(tables: &Tables, request: RequestId, command: &Command) -> Option<Outcome> {
+    // A command that creates an object has succeeded if any object has the request's ID. IDs of all kinds are printed
+    // in the same way.
     let new = request.object_id();
     if ObjectKey::of_all_kinds(new).any(|key| tables.get(key).is_some()) {
         return Some(Outcome::Created(ServiceId::from_u128(new).to_string()));
     }
+
+    // Other commands count as executed if the state is as they wanted it, whoever has caused that.
     let done = |is_done: bool| is_done.then_some(Outcome::Done);
     match command {
         Command::AdmitNode { id, .. } => tables.nodes.get(*id).map(|node| Outcome::Created(node.id.to_string())),
@@ -70,6 +74,7 @@ pub(super) fn existing_outcome(tables: &Tables, request: RequestId, command: &Co
             done(!rotates && tables.cluster()?.spec == *spec)
         }
         Command::UpdateService { id, change: ServiceChange::Spec(spec), .. } => {
+            // Complete the spec in the same way as the command does before it stores the spec.
             let mut wanted = (**spec).clone();
             network::resolve(tables, &mut wanted).ok()?;
             let stored = tables.services.get(*id)?;
@@ -164,6 +169,8 @@ mod tests {
         let id = ConfigId::from_u128(request.object_id());
         let spec = ConfigSpec { labels: [("by".into(), "us".into())].into(), ..spec };
         let update = Command::UpdateConfig { id, version: 0, spec };
+
+        // The first attempt had an unknown outcome, and the config does not have the new label. The retry fails.
         let answer = |reason| {
             let (error, unknown) =
                 (ControlError::new(reason, "second"), ControlError::new(ControlErrorKind::Unknown, "first"));

@@ -1,12 +1,19 @@
-//! Decides which tasks each service should have.
+//! Decides which tasks each service should have, and on which nodes they run.
 //!
-//! A plan compares services with their tasks and returns the necessary changes. Everything it needs is
-//! in the store: a new leader continues where the old one stopped, and a second run without new events
-//! changes nothing. One transaction creates new tasks, allocates their addresses and assigns them to
-//! nodes.
+//! A *slot* is the place of one replica, such as `web.2`. A task runs only once: when it ends, or must change, its slot
+//! gets a new task. A *plan* compares services with their tasks, and returns one transaction with the necessary
+//! changes:
 //!
-//! The [`Planner`] remembers its last run, and only plans the services that a change or a timer affects
-//! (ADR 56). A new planner plans all of them, and both must always give the same result.
+//! 1. `scope` selects the services that may need a change.
+//! 2. `reconcile` runs the steps for each of these services: `service_plan` chooses the slots and stops surplus tasks,
+//!    `restart` fills empty slots, `updater` replaces outdated tasks, and `reaper` deletes old ones.
+//! 3. `placement` gives each new task a node, and `addressing` gives it addresses.
+//!
+//! A plan depends only on the store and the time. So a new leader continues where the old one stopped, and a second
+//! plan changes nothing unless something has happened.
+//!
+//! The [`Planner`] drives these steps. It remembers its last plan, in order to skip the services that nothing has
+//! affected since (ADR 56). A new planner plans all services, and both must always give the same result.
 
 mod addressing;
 mod colocation;
@@ -28,6 +35,7 @@ mod scope;
 mod service_plan;
 mod standbys;
 mod update_config;
+mod update_progress;
 mod updater;
 mod usage;
 pub(crate) mod verdict;
@@ -45,6 +53,9 @@ pub use planner::Planner;
 pub(crate) use reaper::CRASHES_MAX;
 pub(crate) use update_config::overlaps_on_reboot;
 pub(crate) use updater::{resume_rollback, roll_back, start_update};
+
+/// The number of tasks that are kept for each slot while the store has no cluster object.
+const DEFAULT_HISTORY_LIMIT: i64 = 5;
 
 /// Generates the ids of new tasks. Tests use a fixed sequence to make runs repeatable.
 pub type TaskIdGenerator<'a> = &'a mut dyn FnMut() -> TaskId;
@@ -64,6 +75,7 @@ pub(crate) struct TaskChange {
     pub(crate) operation: StoreOperation,
 }
 
+/// The write that a [`TaskChange`] needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StoreOperation {
     Keep,
@@ -77,6 +89,7 @@ impl TaskChange {
         Self { task: task.clone(), operation: StoreOperation::Keep }
     }
 
+    /// Changes the task, and makes sure that the plan writes it.
     pub(crate) fn modify(&mut self, change: impl FnOnce(&mut Task)) {
         change(Arc::make_mut(&mut self.task));
         if self.operation == StoreOperation::Keep {
@@ -91,6 +104,7 @@ impl TaskChange {
         }
     }
 
+    /// Returns whether the task runs or is still going to run, after the changes planned so far.
     pub(crate) fn is_live(&self) -> bool {
         self.operation != StoreOperation::Delete && self.task.is_runnable()
     }
@@ -99,14 +113,16 @@ impl TaskChange {
 /// The cluster state that one plan works with.
 pub(crate) struct ClusterSnapshot<'a> {
     pub(crate) tables: &'a Tables,
+    /// The tasks that operations on volumes keep from running.
     holds: Holds<'a>,
+    /// The number of tasks to keep for each slot. A negative number means no limit.
     pub(crate) history_limit: i64,
     pub(crate) now: Timestamp,
 }
 
 impl<'a> ClusterSnapshot<'a> {
     fn new(tables: &'a Tables, now: Timestamp) -> Self {
-        let history_limit = tables.cluster().map_or(5, |c| c.spec.orchestration.task_history_retention_limit);
+        let history_limit = tables.cluster().map_or(DEFAULT_HISTORY_LIMIT, |cluster| cluster.spec.orchestration.task_history_retention_limit);
         Self { tables, holds: Holds::new(tables), history_limit, now }
     }
 

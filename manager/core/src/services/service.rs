@@ -41,6 +41,15 @@ impl From<ServiceSpecError> for ControlError {
     }
 }
 
+/// Adds the creation of a service to `tx`, with its VIPs and published ports. The orchestrator creates the tasks later.
+///
+/// # Errors
+///
+/// - `Invalid` or `Unsupported` if the spec is not valid.
+/// - `Conflict` if another service has the name.
+/// - Another [`ControlError`] if the spec names a secret, config or network that does not exist, if its constraints
+///   exclude the node with its volume, if a volume belongs to another application, or if a port, a route or an address
+///   is not available.
 pub fn create(
     tables: &Tables,
     tx: &mut Transaction,
@@ -51,6 +60,8 @@ pub fn create(
     if spec.name.is_empty() {
         spec.name = id.to_string().chars().take(GENERATED_NAME_LEN).collect();
     }
+
+    // Complete the spec, and check it against the rest of the cluster.
     set_labels(tables, owner, &mut spec);
     spec.validate()?;
     spec.keep_scaled_replicas(spec.mode);
@@ -67,6 +78,8 @@ pub fn create(
             ),
         ));
     }
+
+    // Reserve what the service needs, in the same transaction.
     let mut service = Service::new(id, owner, spec, tx.at);
     service.endpoint = endpoint(tables, tx, &service)?;
     ownership::claim_volumes(tables, tx, owner, &service.spec)?;
@@ -75,55 +88,69 @@ pub fn create(
     Ok(Outcome::Created(id.to_string()))
 }
 
-/// Fails if the placement constraints of a replicated service exclude the nodes that have its local
-/// volumes, or if it is unclear which nodes have the data of a new service.
+/// Fails if a replicated service could not run on the nodes that have its local volumes, or if it is unclear which
+/// nodes have the data of a new service. `service` is the stored service, if `spec` is for an update.
 fn check_volumes(tables: &Tables, service: Option<&Arc<Service>>, spec: &ServiceSpec) -> Result<(), ControlError> {
-    let placement = &spec.task_template.placement;
     let is_unchanged = service.is_some_and(|service| {
-        let before = &service.spec.task_template;
-        before.placement.constraints == placement.constraints
-            && before.files_node == spec.task_template.files_node
-            && before.container.mounts == spec.task_template.container.mounts
+        let (before, after) = (&service.spec.task_template, &spec.task_template);
+        before.placement.constraints == after.placement.constraints
+            && before.files_node == after.files_node
+            && before.container.mounts == after.container.mounts
     });
     if is_unchanged || spec.fresh_volumes || !matches!(spec.mode, ServiceMode::Replicated { .. }) {
         return Ok(());
     }
-    let tasks = service.map(|service| tables.tasks_of_service(service.id).filter(|task| task.is_runnable()));
-    let tasks: Vec<_> = tasks.into_iter().flatten().collect();
-    let mut unclear = None;
-    let mut has_known_copy = false;
+
+    let tasks: Vec<_> = match service {
+        Some(service) => tables.tasks_of_service(service.id).filter(|task| task.is_runnable()).collect(),
+        None => Vec::new(),
+    };
     let catalog = std::cell::LazyCell::new(|| Catalog::new(tables));
-    let first = Slot::Replica(1);
+    let first_replica = VolumeUser { service: spec.name.clone(), slot: Slot::Replica(1) };
+    let mut unclear_reason = None;
+    let mut has_known_copy = false;
     for volume in &mounts::names_in_spec(spec) {
+        // Find the nodes with the volume's data: those of the replicas that use it, or else those in the catalog.
         let users = tasks.iter().filter(|task| mounts::names(task).contains(volume));
         let mut nodes: Vec<_> = users.filter_map(|task| tables.nodes.get(task.node_id?)).collect();
-        let is_used = !nodes.is_empty();
-        if !is_used {
-            match choice::choose(&catalog, volume, spec, &VolumeUser { service: spec.name.clone(), slot: first }) {
+        let is_in_use = !nodes.is_empty();
+        if !is_in_use {
+            match choice::choose(&catalog, volume, spec, &first_replica) {
                 CopyChoice::OneOf(ids) => nodes.extend(ids.into_iter().filter_map(|id| tables.nodes.get(id))),
-                CopyChoice::Unclear { nodes, reason } if !nodes.is_empty() => unclear = Some(reason),
-                // The task waits for a restore or a promotion, which may be on its way.
+                CopyChoice::Unclear { nodes, reason } if !nodes.is_empty() => unclear_reason = Some(reason),
+                // The volume is new, or the task waits for a restore or a promotion, which may be on its way.
                 CopyChoice::Any { .. } | CopyChoice::Unclear { .. } => {}
             }
         }
         has_known_copy |= !nodes.is_empty();
         check_files_node(tables, spec, volume, &nodes)?;
-        // If replicas use the volume, the constraints must allow every node on which such a replica
-        // runs. If no replica uses it, they must allow at least one node that has the volume.
-        let mut refusals =
-            nodes.iter().map(|node| violated_constraint(spec, node).map(|constraint| (node, constraint)));
-        let refusal = if is_used {
-            refusals.flatten().next()
-        } else {
-            let first = refusals.next().flatten();
-            first.filter(|_| refusals.all(|refusal| refusal.is_some()))
-        };
-        if let Some((node, constraint)) = refusal {
-            return Err(excluded_volume(volume, node, constraint));
-        }
+        check_constraints(spec, volume, &nodes, is_in_use)?;
     }
-    // In the other cases, the scheduler decides, and a task that has to wait shows the reason.
-    unclear.filter(|_| service.is_none() && !has_known_copy).map_or(Ok(()), |reason| Err(ControlError::invalid(reason)))
+
+    match unclear_reason {
+        Some(reason) if service.is_none() && !has_known_copy => Err(ControlError::invalid(reason)),
+        // The orchestrator decides. If a task has to wait, it shows the reason.
+        _ => Ok(()),
+    }
+}
+
+/// Fails if the constraints of a service keep it away from its volume, which is on `nodes`.
+///
+/// If replicas use the volume, each needs its own copy, so the constraints must allow all of these nodes. Otherwise,
+/// one allowed node is enough.
+fn check_constraints(
+    spec: &ServiceSpec,
+    volume: &str,
+    nodes: &[&Arc<Node>],
+    is_in_use: bool,
+) -> Result<(), ControlError> {
+    let excluded: Vec<_> = nodes.iter().filter_map(|node| Some((node, violated_constraint(spec, node)?))).collect();
+    match excluded.first() {
+        Some((node, constraint)) if is_in_use || excluded.len() == nodes.len() => {
+            Err(excluded_volume(volume, node, constraint))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Fails if the bind mounts of a service are on another node than its volume, which is on `nodes`.
@@ -155,6 +182,8 @@ fn excluded_volume(volume: &str, node: &Node, constraint: &str) -> ControlError 
     ))
 }
 
+/// Adds a new spec or a rollback of a service to `tx`. `version` is the version of the service that the client has
+/// read.
 pub(crate) fn update(
     tables: &Tables,
     tx: &mut Transaction,
@@ -190,6 +219,7 @@ pub(crate) fn update(
             service.awaits_dependencies = !spec.depends_on.is_empty();
             keep_default_privileges(&service.spec, &mut spec);
             keep_author(tables, before, &mut spec);
+            // An unfinished update casts no doubt on the spec if it only moves tasks, or only waits for nodes.
             let is_proven = !before.moving.is_empty() || only_lacks_nodes(tables, before);
             replace_spec(&mut service, *spec, is_proven, tx.at);
             forget_removed_credentials(&mut service);
@@ -205,8 +235,8 @@ pub(crate) fn update(
     Ok(Outcome::Done)
 }
 
-/// Sets the labels with the name of the stack: always for the service, and for its containers and volumes if the
-/// request has them.
+/// Makes the label `com.docker.stack.namespace` name the service's application. The service always gets the label. Its
+/// containers and volumes only get the new value if they already have the label.
 pub(crate) fn set_labels(tables: &Tables, owner: Owner, spec: &mut ServiceSpec) {
     ownership::set_label(tables, owner, &mut spec.labels);
     let Some(name) = tables.application_name(owner) else { return };
@@ -230,8 +260,11 @@ fn check_same_application(tables: &Tables, service: &Service, spec: &ServiceSpec
     )))
 }
 
-/// Keeps the author of a service if `spec` has the same settings, so that a new author alone is no change. Only a
-/// trusted application needs to know that an admin has repeated what a deployer has chosen.
+/// Keeps the old author of a service if `spec` has the same settings, so that a new author alone does not count as a
+/// change.
+///
+/// The exception is an admin who deploys a trusted application. The new author then records that an admin has confirmed
+/// what a deployer chose.
 pub(crate) fn keep_author(tables: &Tables, before: &Service, spec: &mut ServiceSpec) {
     let is_confirmed = spec.author == Author::Admin && !tables.is_confined(before.owner);
     let author = before.spec.author;
@@ -318,7 +351,8 @@ fn replace_spec(service: &mut Service, mut spec: ServiceSpec, is_proven: bool, n
         // An update that is in progress or paused keeps its state.
         if !matches!(state, Some(state) if state.is_in_progress() || state.is_paused()) {
             service.update_status = None;
-            // Docker replaces the tasks for other ports, so tools wait until an update has completed.
+            // Docker replaces the tasks when published ports change, so tools wait for a completed update. Give them
+            // one, although it has nothing to replace.
             if spec.ingress_ports().ne(before.ingress_ports()) {
                 start_update(service, now);
             }
@@ -417,14 +451,19 @@ mod tests {
             spec
         };
         let mut service = execute(&mut tables, Command::CreateService { application: None, spec: spec(1, 1) });
-        // Columns: the update's state before the command, the new spec, the expected state, the
-        // expected previous spec.
+        // Each row is one update of the same service. A spec is written as (version of the image, replicas). Columns:
+        // the state into which the running update is put first, the new spec, the expected state, and the spec that
+        // a rollback would restore.
         for (state, change, expected, previous) in [
+            // Scaling starts no update, but a new image does.
             (None, (1, 2), None, (1, 1)),
             (None, (2, 2), Some(Updating), (1, 2)),
+            // Scaling leaves a running or paused update as it is.
             (None, (2, 3), Some(Updating), (1, 3)),
             (Some(Paused), (2, 4), Some(Paused), (1, 4)),
+            // The same spec resumes a paused update.
             (None, (2, 4), Some(Updating), (1, 4)),
+            // Image 2 never worked, so image 1 stays the target of a rollback until image 3 has been rolled out.
             (Some(Paused), (3, 4), Some(Updating), (1, 4)),
             (Some(Completed), (3, 4), None, (1, 4)),
             (None, (3, 5), None, (3, 4)),

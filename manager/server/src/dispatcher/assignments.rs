@@ -4,6 +4,7 @@
 //! tasks use, the volumes that are published to its node, and the orders for its own copies.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use skep_manager_core::access::registry_logins;
 use skep_manager_core::applications::adoptions;
@@ -21,7 +22,9 @@ const PART_LEN: usize = 512 << 10;
 /// A record of the tasks, secrets, configs and volumes that the leader has sent to one worker.
 #[derive(Debug, Default)]
 pub(super) struct SentAssignments {
+    /// Whether the first update was sent. It is *complete*: the worker drops everything that it does not list.
     is_initialized: bool,
+    /// The desired state that was last sent for each task.
     tasks: BTreeMap<TaskId, TaskState>,
     secrets: BTreeSet<SecretId>,
     configs: BTreeSet<ConfigId>,
@@ -55,6 +58,7 @@ impl SentAssignments {
         let node_tasks: Vec<_> =
             tables.tasks_of_node(node).filter(|task| task.status.state >= TaskState::Assigned).collect();
         let (secrets, configs) = used_payloads(node_tasks.iter().copied().map(AsRef::as_ref));
+
         // Secrets and configs come before the tasks that need them.
         for secret in secrets.difference(&self.secrets).filter_map(|&id| tables.secrets.get(id)) {
             parts.push(|part| &mut part.secrets, encoding::encode(&**secret));
@@ -63,17 +67,33 @@ impl SentAssignments {
             parts.push(|part| &mut part.configs, encoding::encode(&**config));
         }
         self.update_volumes(tables, node, &mut parts);
-        let mut orders = managed_volumes::orders::of_node(tables, node);
-        orders.work.extend(adoptions::work_of_node(tables, node));
-        orders.work.extend(reboots::work_of_node(tables, node));
-        if self.orders.as_ref() != Some(&orders) {
-            parts.open.volume_orders = encoding::encode(&orders);
-            parts.len += parts.open.volume_orders.len();
-            self.orders = Some(orders);
+        self.update_orders(tables, node, &mut parts);
+        self.update_tasks(tables, &node_tasks, stop_delayed_until, &mut parts);
+
+        // Secrets and configs are removed after the tasks that needed them.
+        for removed in self.secrets.difference(&secrets) {
+            parts.push(|part| &mut part.removed_secrets, removed.to_bytes().to_vec());
         }
+        for removed in self.configs.difference(&configs) {
+            parts.push(|part| &mut part.removed_configs, removed.to_bytes().to_vec());
+        }
+        self.secrets = secrets;
+        self.configs = configs;
+        parts.finish()
+    }
+
+    /// Adds the tasks that are new or have a new desired state, and the IDs of the tasks that were deleted.
+    fn update_tasks(
+        &mut self,
+        tables: &Tables,
+        node_tasks: &[&Arc<Task>],
+        stop_delayed_until: impl Fn(&Task) -> Option<Timestamp>,
+        parts: &mut MessageBuilder,
+    ) {
         let mut tasks = BTreeMap::new();
         self.waits_until = None;
         for task in node_tasks {
+            // Let the worker believe for a little longer that the task should run.
             if let Some(&sent) = self.tasks.get(&task.id)
                 && sent.is_wanted()
                 && let Some(until) = stop_delayed_until(task)
@@ -90,18 +110,22 @@ impl SentAssignments {
         for removed in self.tasks.keys().filter(|id| !tasks.contains_key(id)) {
             parts.push(|part| &mut part.removed_tasks, removed.to_bytes().to_vec());
         }
-        for removed in self.secrets.difference(&secrets) {
-            parts.push(|part| &mut part.removed_secrets, removed.to_bytes().to_vec());
-        }
-        for removed in self.configs.difference(&configs) {
-            parts.push(|part| &mut part.removed_configs, removed.to_bytes().to_vec());
-        }
         self.tasks = tasks;
-        self.secrets = secrets;
-        self.configs = configs;
-        parts.finish()
     }
 
+    /// Adds the node's work for volumes, adoptions and reboots, if any of it has changed.
+    fn update_orders(&mut self, tables: &Tables, node: NodeId, parts: &mut MessageBuilder) {
+        let mut orders = managed_volumes::orders::of_node(tables, node);
+        orders.work.extend(adoptions::work_of_node(tables, node));
+        orders.work.extend(reboots::work_of_node(tables, node));
+        if self.orders.as_ref() != Some(&orders) {
+            parts.open.volume_orders = encoding::encode(&orders);
+            parts.len += parts.open.volume_orders.len();
+            self.orders = Some(orders);
+        }
+    }
+
+    /// Adds the cluster volumes that the node must mount or release.
     fn update_volumes(&mut self, tables: &Tables, node: NodeId, parts: &mut MessageBuilder) {
         let mut now = BTreeMap::new();
         for volume in tables.csi_volumes.find(Key::Node(node)) {
@@ -165,19 +189,22 @@ fn volume_assignment(
     }
 }
 
+/// Returns the secrets and the configs of the tasks that run or are going to run.
 fn used_payloads<'a>(tasks: impl Iterator<Item = &'a Task>) -> (BTreeSet<SecretId>, BTreeSet<ConfigId>) {
-    let mut used = (BTreeSet::new(), BTreeSet::new());
+    let mut secrets = BTreeSet::new();
+    let mut configs = BTreeSet::new();
     for task in tasks.filter(|task| task.is_runnable()) {
-        used.0.extend(task.spec.container.secrets.iter().map(|reference| reference.secret_id));
-        used.1.extend(task.spec.container.configs.iter().map(|reference| reference.config_id));
+        secrets.extend(task.spec.container.secrets.iter().map(|reference| reference.secret_id));
+        configs.extend(task.spec.container.configs.iter().map(|reference| reference.config_id));
     }
-    used
+    (secrets, configs)
 }
 
 /// Splits assignments into messages of limited size.
 struct MessageBuilder {
     complete: bool,
     done: Vec<Assignments>,
+    /// The message that is being filled, and the bytes of its items so far.
     open: Assignments,
     len: usize,
 }
@@ -187,6 +214,7 @@ impl MessageBuilder {
         Self { complete, done: Vec::new(), open: Assignments { complete, ..Assignments::default() }, len: 0 }
     }
 
+    /// Adds an encoded item to the field that `list` selects. Starts a new message first if the open one is full.
     fn push(&mut self, list: impl FnOnce(&mut Assignments) -> &mut Vec<Vec<u8>>, item: Vec<u8>) {
         if self.len > 0 && self.len + item.len() > PART_LEN {
             let next = Assignments { complete: self.complete, ..Assignments::default() };

@@ -42,6 +42,7 @@ pub(super) struct Writes {
 
 impl Writes {
     pub(super) fn push(&mut self, write: Write) {
+        // A description replaces the previous one, so that one need not be written.
         if let (Some(Write::Description(_)), Write::Description(_)) = (self.waiting.back(), &write) {
             self.waiting.pop_back();
         }
@@ -58,7 +59,7 @@ impl Writes {
 
     /// Starts the oldest waiting write, if there is one. No other may be running.
     pub(super) fn start_next(&mut self, dispatcher: &Dispatcher, session: Session) {
-        let spawn = |write| AbortOnDropHandle::new(tokio::spawn(dispatcher.clone().write_patiently(session, write)));
+        let spawn = |write| AbortOnDropHandle::new(tokio::spawn(dispatcher.clone().write_with_retries(session, write)));
         self.running = self.waiting.pop_front().map(spawn);
     }
 
@@ -72,7 +73,8 @@ impl Writes {
 }
 
 impl Dispatcher {
-    async fn write_patiently(self, session: Session, write: Write) -> Result<Vec<AttachmentReply>, Status> {
+    /// Repeats a write for as long as it times out. Ending the session instead would make the node look dead.
+    async fn write_with_retries(self, session: Session, write: Write) -> Result<Vec<AttachmentReply>, Status> {
         loop {
             match self.write(session, &write).await {
                 Err(status) if status.code() == Code::DeadlineExceeded => {}
@@ -106,12 +108,11 @@ impl Dispatcher {
             encoding::decode(bytes).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let written = self.store.update(|tables| {
             let now = Timestamp::from_system(SystemTime::now());
-            Ok((
-                adoptions::record_result(tables, node, &result, now)
-                    .or_else(|| reboots::record_result(tables, node, &result, now))
-                    .unwrap_or_else(|| managed_volumes::orders::record_result(tables, node, result.clone(), now)),
-                (),
-            ))
+            // The work belongs to an adoption, to a reboot, or else to an operation on a volume.
+            let transaction = adoptions::record_result(tables, node, &result, now)
+                .or_else(|| reboots::record_result(tables, node, &result, now))
+                .unwrap_or_else(|| managed_volumes::orders::record_result(tables, node, result.clone(), now));
+            Ok((transaction, ()))
         });
         written.await.map_err(write_failed)
     }

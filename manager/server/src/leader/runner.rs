@@ -1,4 +1,4 @@
-//! Runs the loops of the leader, and makes a problem of one that keeps failing or hangs.
+//! Runs the leader's loops. A loop that keeps failing or hangs is reported as a problem.
 
 use std::time::{Duration, SystemTime};
 
@@ -18,13 +18,13 @@ const DEBOUNCE: Duration = Duration::from_millis(10);
 const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The start of a loop's next round.
+/// The time at which a loop's next round starts.
 pub(super) enum Next {
     Now,
     After(Duration),
-    /// Soon after the next change of the store, or at this time.
+    /// [`DEBOUNCE`] after the next change of the store, or at this time if that comes first.
     Change(Option<Timestamp>),
-    /// The same, for a loop that new tasks wait for. It does not wait for further changes.
+    /// Like `Change`, but without the delay. For loops on which the start of new tasks depends.
     FirstChange(Option<Timestamp>),
 }
 
@@ -44,7 +44,7 @@ impl Runner {
         Self { store, loops }
     }
 
-    /// Repeats `round` until the store is closed. `name` completes "the leader's work on".
+    /// Repeats `round` until the store is closed. `name` appears in problems, after the words "the leader's work on".
     pub(super) async fn run<F: Future<Output = Result<Next, ControlError>>>(
         &self,
         name: &'static str,
@@ -69,7 +69,8 @@ impl Runner {
         }
     }
 
-    /// Writes the transactions of `plan` whenever the store has changed, or the time that it has asked for has come.
+    /// Runs `plan` and writes its transaction: after each change of the store, and at the time that `plan` has asked
+    /// for.
     pub(super) async fn follow(
         &self,
         name: &'static str,

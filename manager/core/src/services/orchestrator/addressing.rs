@@ -54,7 +54,9 @@ pub(super) fn finish(
     tx: &mut Transaction,
 ) {
     if let Some(ingress) = allocator::ingress(cluster.tables) {
-        for (node, address) in new_proxies.into_iter().map_while(|node| Some((node, addresses.allocate(ingress)?))) {
+        for node in new_proxies {
+            let Some(address) = addresses.allocate(ingress) else { break };
+            // Take the ID from the generator for tasks, so that a plan is repeatable in tests.
             let id = AttachmentId::from_u128(u128::from_be_bytes(ids().to_bytes()));
             let meta = Meta::default();
             let container = ATTACHMENT_NAME.to_owned();
@@ -71,9 +73,11 @@ pub(super) fn plan_proxies(cluster: &ClusterSnapshot<'_>, tx: &mut Transaction) 
     let mut missing: BTreeSet<NodeId> = routes::selected_nodes(tables).into_iter().map(|node| node.id).collect();
     let mut room = allocator::ingress(tables).map_or(0, |ingress| ingress.range().len() / 2);
     for attachment in routes::proxies(tables).filter(|attachment| cluster.tables.nodes.contains(attachment.node)) {
-        match missing.remove(&attachment.node) {
-            true => room = room.saturating_sub(1),
-            false => tx.delete(ObjectKey::NetworkAttachment(attachment.id), attachment.meta.version),
+        let is_needed = missing.remove(&attachment.node);
+        if is_needed {
+            room = room.saturating_sub(1);
+        } else {
+            tx.delete(ObjectKey::NetworkAttachment(attachment.id), attachment.meta.version);
         }
     }
     missing.into_iter().take(usize::try_from(room).unwrap_or(usize::MAX)).collect()
@@ -96,7 +100,7 @@ pub(super) fn attach(
     addresses: &mut AddressAllocator<'_>,
 ) -> Result<(), String> {
     let networks = networks_with_room(cluster, &change.task, addresses).inspect_err(|_| {
-        // The tasks before it in this plan have taken the last addresses.
+        // Earlier tasks of this plan have taken the last addresses. If this plan has made the task PENDING, undo that.
         if cluster.tables.tasks.get(change.task.id).is_none_or(|stored| stored.status.state == TaskState::New) {
             change.modify(|task| task.status.state = TaskState::New);
         }
@@ -111,9 +115,9 @@ pub(super) fn attach(
     Ok(())
 }
 
-/// Returns the address of the task's service in a network, if the task gets it as its own, as under Compose.
+/// Returns the fixed address of a task in a network, such as Compose's `ipv4_address`.
 ///
-/// The service keeps the address reserved. A task and its replacement both have it, but only one of them may run.
+/// The address is reserved as the service's VIP. A task and its replacement both have it, so only one of them may run.
 fn fixed_address(tables: &Tables, task: &Task, network: NetworkId) -> Option<Ipv4Addr> {
     let service = tables.services.get(task.service_id).filter(|service| service.spec.gives_address_to_task())?;
     let address = service.spec.address_in(network).filter(|_| task.spec.has_fixed_address())?;

@@ -69,15 +69,19 @@ impl VolumeAffinity {
     /// Returns the nodes that a new task of `service` requires, prefers or should avoid.
     pub(super) fn new(catalog: &Catalog<'_>, service: &ServiceSpec, task: &Task) -> Self {
         let mut affinity = Self::default();
+        // Nodes with a copy that the task may use, but does not have to.
         let mut unused = Vec::new();
         for (name, mount) in named_mounts(task) {
             match choice::choose(catalog, &name, service, &VolumeUser::of(task)) {
+                // The volume has data for this task.
                 CopyChoice::OneOf(nodes) => affinity.required_volumes.push((name, nodes)),
+                // Several copies may have the data. Only a service that accepts any data can start.
                 CopyChoice::Unclear { nodes, .. } if service.fresh_volumes => unused.extend(nodes),
                 CopyChoice::Unclear { nodes, reason } => {
                     affinity.required_volumes.push((name, nodes));
                     affinity.unclear = Some(reason);
                 }
+                // The task creates a volume that others will share, so the node must suit them too.
                 CopyChoice::Any { preferred, .. } if catalog.is_shared(mount) => {
                     let candidates = Neighbours::of(catalog, task.owner, &name).candidates();
                     unused.extend(preferred.into_iter().filter(|node| candidates.contains(node)));
@@ -86,6 +90,7 @@ impl VolumeAffinity {
                         .get_or_insert_with(|| candidates.clone())
                         .retain(|node| candidates.contains(node));
                 }
+                // The task gets its own copy, if possible away from those of the other replicas.
                 CopyChoice::Any { preferred, taken, had_own_copy } => {
                     affinity.avoided.extend(taken.iter().chain(&preferred));
                     unused.extend(preferred);
@@ -96,6 +101,8 @@ impl VolumeAffinity {
                 }
             }
         }
+
+        // The task needs a node that has all of its required volumes.
         affinity.nodes = match affinity.required_volumes.split_first() {
             None => unused,
             Some(((_, first), others)) => {
@@ -103,12 +110,15 @@ impl VolumeAffinity {
                 first.iter().filter(has_all).copied().collect()
             }
         };
-        // Another volume of the task may have decided among the copies.
+
+        // The task's other volumes may have narrowed an unclear choice down. If more nodes remain than the service can
+        // use, the choice is still unclear, and the task gets no node.
         let is_shared = named_mounts(task).any(|(_, mount)| catalog.is_shared(mount));
         let usable_copies = if is_shared { 1 } else { choice::replicas(service) };
         if affinity.unclear.is_some() && affinity.nodes.len() > usable_copies {
             affinity.nodes.clear();
         }
+
         if service.fresh_volumes {
             affinity.required_volumes.clear();
         }

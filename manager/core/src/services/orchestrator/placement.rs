@@ -1,4 +1,7 @@
-//! Assigns pending tasks to nodes, as the scheduler decides.
+//! Assigns pending tasks to nodes.
+//!
+//! Some tasks are bound to certain nodes, for example by their volumes. They are placed first, one at a time. All other
+//! tasks are collected in groups with equal requirements, and the scheduler then spreads each group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,6 +33,9 @@ struct NodeAssignment {
     volumes: Vec<VolumeAttachment>,
 }
 
+/// The node for a task, or the reason why the task must wait.
+type Decision = Result<NodeAssignment, String>;
+
 /// The order in which tasks are scheduled. Replacements come first, so that other tasks do not take
 /// the resources that an old task frees.
 ///
@@ -42,11 +48,14 @@ enum Priority {
     Vacated,
     /// A stop-first update keeps the slot's old task running until the new one has a node.
     Kept,
+    /// The slot has had no task on a node that is still available.
     NewSlot,
 }
 
-/// Assigns a node to every task that waits for one. If that is not possible, stores the reason in
-/// the task's status. `view` has all tasks, and `changes` all that use cluster volumes, if any.
+/// Assigns a node to every task that waits for one. If that is not possible, stores the reason in the task's status.
+///
+/// `view` must count all tasks of the cluster. If any of `changes` uses a cluster volume, `changes` must have all
+/// tasks that do.
 pub(super) fn place(
     cluster: &ClusterSnapshot<'_>,
     view: &mut ClusterView,
@@ -55,108 +64,194 @@ pub(super) fn place(
     changes: &mut [TaskChange],
     wakeup: &mut NextWakeup,
 ) {
-    let waits = |change: &TaskChange| change.is_live() && change.task.status.state == TaskState::Pending;
-    if !changes.iter().any(waits) {
+    if !changes.iter().any(waits_for_node) {
         return;
     }
-    let waiting = || changes.iter().filter(|change| waits(change)).map(|change| &*change.task);
     let failing = prepare_view(cluster, view, changes);
-    let mut groups: BTreeMap<(Priority, ServiceId, usize), Group> = BTreeMap::new();
-    let mut decisions: BTreeMap<TaskId, Result<NodeAssignment, String>> = BTreeMap::new();
-    let waiting_slots = BTreeSet::from_iter(waiting().map(|task| (task.service_id, task.slot)));
-    let in_waiting_slot = |change: &&TaskChange| waiting_slots.contains(&(change.task.service_id, change.task.slot));
-    let priorities = slot_priorities(cluster, &Vec::from_iter(changes.iter().filter(in_waiting_slot)));
-    let priority = |task: &Task| priorities.get(&(task.service_id, task.slot)).copied().unwrap_or(Priority::NewSlot);
-    let mut tasks: Vec<&Task> = waiting().collect();
-    // A task without volumes may have to follow one that creates a volume.
-    tasks.sort_by_cached_key(|task| (priority(task), !uses_local_volumes(task)));
-    // Cache the result per service, because checking dependencies reads all of the service's tasks.
-    let mut unmet_dependencies = BTreeMap::new();
-    let mut specs = BTreeMap::new();
-    let colocation = Colocation::new(cluster);
-    for task in tasks {
-        let service = cluster.tables.services.get(task.service_id);
-        let unmet_dependency = unmet_dependencies.entry(task.service_id).or_insert_with(|| {
-            let new = service.filter(|service| !dependencies::has_run(cluster.tables, service))?;
-            dependencies::waiting_reason(cluster.tables, new)
-        });
-        if let Some(reason) = unmet_dependency.clone().or_else(|| cluster.holds.waiting_reason(task)) {
-            decisions.insert(task.id, Err(reason));
-            continue;
-        }
-        // A task that cannot get its addresses must not take the room of another one.
-        if task.networks.is_empty()
-            && let Err(reason) = addressing::networks_with_room(cluster, task, addresses)
-        {
-            decisions.insert(task.id, Err(reason));
-            continue;
-        }
-        let unplaced = service.filter(|_| task.node_id.is_none());
-        let affinity = unplaced.map(|service| locate_volumes(cluster, volumes, service, task)).unwrap_or_default();
-        if let Some(required) = colocation.required_nodes(volumes, task, affinity.is_required()) {
-            let decision = place_on_one_of(view, task, required, &affinity);
-            decisions.insert(task.id, decision.inspect(|place| volumes.record_placement(task, place.node)));
-            continue;
-        }
-        if let Some(node) = task.node_id {
-            decisions.insert(task.id, place_on(view, node, task));
-            continue;
-        }
-        let mut refusals = BTreeMap::new();
-        let found = affinity
-            .nodes
-            .iter()
-            .find_map(|&node| place_on(view, node, task).map_err(|reason| refusals.insert(node, reason)).ok());
-        if let Some(place) = found {
-            volumes.record_placement(task, place.node);
-            decisions.insert(task.id, Ok(place));
-        } else if affinity.is_required() {
-            decisions.insert(task.id, Err(affinity.explain(cluster, &refusals, wakeup)));
-        } else if let Some(nodes) = &affinity.shared_nodes {
-            // Record the node at once, so that the other users of the volume follow this task.
-            let others = cluster.tables.nodes.iter().map(|node| node.id).filter(|node| !nodes.contains(node));
-            let decision = place_elsewhere(view, task, others);
-            decisions.insert(task.id, decision.inspect(|place| volumes.record_placement(task, place.node)));
-        } else if let Some(lost) = &affinity.lost_volume {
-            let decision = place_without_sharing(view, task, lost);
-            decisions.insert(task.id, decision.inspect(|place| volumes.record_placement(task, place.node)));
-        } else {
-            let key =
-                (priority(task), task.service_id, position(specs.entry(task.service_id).or_default(), &task.spec));
-            let group = groups.entry(key).or_insert_with(|| group_of(task));
-            group.tasks.push(task.id);
-            group.avoided.extend(affinity.avoided);
-        }
-    }
-    decisions.extend(place_groups(view, &Vec::from_iter(groups.into_values())));
+    let mut decisions = decide(cluster, view, volumes, addresses, changes, wakeup);
+
     for change in changes.iter_mut() {
-        if let Some(mut decision) = decisions.remove(&change.task.id) {
-            if let Ok(place) = &decision
-                && let Err(reason) = addressing::attach(cluster, change, addresses)
-            {
-                view.remove_task(place.node, &TaskRequirements::of_task(&change.task));
-                decision = Err(reason);
+        let Some(mut decision) = decisions.remove(&change.task.id) else { continue };
+        if let Ok(place) = &decision {
+            match addressing::attach(cluster, change, addresses) {
+                Ok(()) => volumes.record_placement(&change.task, place.node),
+                // Earlier tasks of this plan have taken the last addresses, so give the node's resources back.
+                Err(reason) => {
+                    view.remove_task(place.node, &TaskRequirements::of_task(&change.task));
+                    decision = Err(reason);
+                }
             }
-            decision.iter().for_each(|place| volumes.record_placement(&change.task, place.node));
-            write_decision(cluster, change, decision);
         }
+        write_decision(cluster, change, decision);
     }
-    failing.into_iter().for_each(|(node, service)| view.set_failing(node, service, false));
+
+    // Undo `prepare_view`, because the next plan uses the same view.
+    for (node, service) in failing {
+        view.set_failing(node, service, false);
+    }
     view.clear_volumes();
+
     assign_resources(cluster, changes);
     assign_devices(cluster, changes);
 }
 
-/// Returns the position of `spec` in `known`, after adding it if it is new.
-fn position<'a>(known: &mut Vec<&'a Arc<TaskSpec>>, spec: &'a Arc<TaskSpec>) -> usize {
-    known.iter().position(|other| Arc::ptr_eq(other, spec) || *other == spec).unwrap_or_else(|| {
-        known.push(spec);
-        known.len() - 1
-    })
+fn waits_for_node(change: &TaskChange) -> bool {
+    change.is_live() && change.task.status.state == TaskState::Pending
+}
+
+/// Returns a decision for each task that waits for a node, and adds the placed tasks to `view`.
+fn decide(
+    cluster: &ClusterSnapshot<'_>,
+    view: &mut ClusterView,
+    volumes: &mut Catalog<'_>,
+    addresses: &mut AddressAllocator<'_>,
+    changes: &[TaskChange],
+    wakeup: &mut NextWakeup,
+) -> BTreeMap<TaskId, Decision> {
+    let colocation = Colocation::new(cluster);
+    let mut blockers = Blockers::default();
+    let mut groups = Groups::default();
+    let mut decisions = BTreeMap::new();
+    for (priority, task) in waiting_tasks_in_order(cluster, changes) {
+        if let Some(reason) = blockers.find(cluster, task, addresses) {
+            decisions.insert(task.id, Err(reason));
+            continue;
+        }
+
+        let affinity = match cluster.tables.services.get(task.service_id) {
+            Some(service) if task.node_id.is_none() => locate_volumes(cluster, volumes, service, task),
+            _ => VolumeAffinity::default(),
+        };
+        let decision = if let Some(required) = colocation.required_nodes(volumes, task, affinity.is_required()) {
+            // The task must run next to a task of another service.
+            place_on_one_of(view, task, required, &affinity)
+        } else if let Some(node) = task.node_id {
+            // The task of a global service has its node from the start.
+            decisions.insert(task.id, place_on(view, node, task));
+            continue;
+        } else if let Some(decision) = place_by_volumes(cluster, view, task, &affinity, wakeup) {
+            decision
+        } else {
+            groups.add(priority, task, affinity);
+            continue;
+        };
+
+        // Record the node immediately, so that the next users of the same volumes follow this task.
+        if let Ok(place) = &decision {
+            volumes.record_placement(task, place.node);
+        }
+        decisions.insert(task.id, decision);
+    }
+    decisions.extend(place_groups(view, &Vec::from_iter(groups.groups.into_values())));
+    decisions
+}
+
+/// Returns the tasks that wait for a node, in the order in which they are placed.
+fn waiting_tasks_in_order<'a>(cluster: &ClusterSnapshot<'_>, changes: &'a [TaskChange]) -> Vec<(Priority, &'a Task)> {
+    let slot_of = |task: &Task| (task.service_id, task.slot);
+    let waiting = || changes.iter().filter(|change| waits_for_node(change)).map(|change| &*change.task);
+    let waiting_slots: BTreeSet<_> = waiting().map(slot_of).collect();
+    let in_waiting_slots: Vec<_> =
+        changes.iter().filter(|change| waiting_slots.contains(&slot_of(&change.task))).collect();
+    let priorities = slot_priorities(cluster, &in_waiting_slots);
+
+    let priority = |task: &Task| priorities.get(&slot_of(task)).copied().unwrap_or(Priority::NewSlot);
+    let mut tasks: Vec<_> = waiting().map(|task| (priority(task), task)).collect();
+    // Within a priority, tasks with volumes come first, because a task without volumes may have to follow them.
+    tasks.sort_by_cached_key(|&(priority, task)| (priority, !uses_local_volumes(task)));
+    tasks
+}
+
+/// Finds the reasons for which a task must wait, whatever the nodes have to offer.
+#[derive(Default)]
+struct Blockers {
+    /// A cache, because checking the dependencies of a service reads all its tasks.
+    unmet_dependencies: BTreeMap<ServiceId, Option<String>>,
+}
+
+impl Blockers {
+    fn find(
+        &mut self,
+        cluster: &ClusterSnapshot<'_>,
+        task: &Task,
+        addresses: &mut AddressAllocator<'_>,
+    ) -> Option<String> {
+        // Only the first tasks of a service wait here. Later, its update waits instead.
+        let unmet_dependency = self.unmet_dependencies.entry(task.service_id).or_insert_with(|| {
+            let service = cluster.tables.services.get(task.service_id)?;
+            if dependencies::has_run(cluster.tables, service) {
+                return None;
+            }
+            dependencies::waiting_reason(cluster.tables, service)
+        });
+        if let Some(reason) = unmet_dependency {
+            return Some(reason.clone());
+        }
+        // An operation is moving or restoring one of the task's volumes.
+        if let Some(reason) = cluster.holds.waiting_reason(task) {
+            return Some(reason);
+        }
+        // A task that cannot get its addresses must not take resources that another task could use.
+        if task.networks.is_empty() {
+            return addressing::networks_with_room(cluster, task, addresses).err();
+        }
+        None
+    }
+}
+
+/// The tasks for which the scheduler may choose any node. A group has tasks of one priority, service and spec.
+#[derive(Default)]
+struct Groups<'a> {
+    /// The key ends with the position of the spec in `specs`.
+    groups: BTreeMap<(Priority, ServiceId, usize), Group>,
+    /// The different specs of each service's tasks.
+    specs: BTreeMap<ServiceId, Vec<&'a Arc<TaskSpec>>>,
+}
+
+impl<'a> Groups<'a> {
+    fn add(&mut self, priority: Priority, task: &'a Task, affinity: VolumeAffinity) {
+        let specs = self.specs.entry(task.service_id).or_default();
+        let known = specs.iter().position(|&spec| Arc::ptr_eq(spec, &task.spec) || *spec == task.spec);
+        let position = known.unwrap_or_else(|| {
+            specs.push(&task.spec);
+            specs.len() - 1
+        });
+        let group = self.groups.entry((priority, task.service_id, position)).or_insert_with(|| group_of(task));
+        group.tasks.push(task.id);
+        group.avoided.extend(affinity.avoided);
+    }
+}
+
+/// Places a task whose local volumes limit its choice of nodes. Returns `None` if they do not.
+fn place_by_volumes(
+    cluster: &ClusterSnapshot<'_>,
+    view: &mut ClusterView,
+    task: &Task,
+    affinity: &VolumeAffinity,
+    wakeup: &mut NextWakeup,
+) -> Option<Decision> {
+    // Try the nodes that have the task's data.
+    let mut refusals = BTreeMap::new();
+    for &node in &affinity.nodes {
+        match place_on(view, node, task) {
+            Ok(place) => return Some(Ok(place)),
+            Err(reason) => refusals.insert(node, reason),
+        };
+    }
+    if affinity.is_required() {
+        return Some(Err(affinity.explain(cluster, &refusals, wakeup)));
+    }
+
+    // The task may start with an empty volume, but not on every node.
+    if let Some(allowed) = &affinity.shared_nodes {
+        let others = cluster.tables.nodes.iter().map(|node| node.id).filter(|node| !allowed.contains(node));
+        return Some(place_elsewhere(view, task, others));
+    }
+    affinity.lost_volume.as_ref().map(|lost| place_without_sharing(view, task, lost))
 }
 
 /// Lets the scheduler choose the nodes for tasks that are not tied to particular ones.
-fn place_groups(view: &mut ClusterView, groups: &[Group]) -> BTreeMap<TaskId, Result<NodeAssignment, String>> {
+fn place_groups(view: &mut ClusterView, groups: &[Group]) -> BTreeMap<TaskId, Decision> {
     let mut plan = schedule(view, groups);
     let mut decisions = BTreeMap::new();
     for (task, node) in plan.placements {
@@ -174,7 +269,7 @@ fn place_on_one_of(
     task: &Task,
     required: RequiredNodes,
     affinity: &VolumeAffinity,
-) -> Result<NodeAssignment, String> {
+) -> Decision {
     let mut refusal = "waits until there is such a node".to_owned();
     for node in required.nodes.into_iter().filter(|&node| task.node_id.is_none_or(|own| own == node)) {
         if affinity.is_required() && !affinity.nodes.contains(&node) {
@@ -217,6 +312,8 @@ fn slot_priorities(cluster: &ClusterSnapshot<'_>, changes: &[&TaskChange]) -> BT
         let best = priorities.entry((task.service_id, task.slot)).or_insert(priority);
         *best = priority.min(*best);
     }
+
+    // A slot with both a running and a prepared task is in a stop-first update that waits for room.
     let live = || changes.iter().filter(|change| change.is_live()).map(|change| &*change.task);
     let running = live().filter(|task| task.status.state == TaskState::Running);
     let running: BTreeSet<_> = running.map(|task| (task.service_id, task.slot)).collect();
@@ -227,7 +324,7 @@ fn slot_priorities(cluster: &ClusterSnapshot<'_>, changes: &[&TaskChange]) -> BT
 }
 
 /// Places a task on `node`, or returns why that is not possible.
-fn place_on(view: &mut ClusterView, node: NodeId, task: &Task) -> Result<NodeAssignment, String> {
+fn place_on(view: &mut ClusterView, node: NodeId, task: &Task) -> Decision {
     let group = group_of(task);
     check_node(view, node, &group)?;
     let volumes = view.choose_volumes(node, &task.spec).unwrap_or_default();
@@ -239,7 +336,7 @@ fn place_on(view: &mut ClusterView, node: NodeId, task: &Task) -> Result<NodeAss
 /// Places a task whose slot lost its local volume when a node was removed. Excludes the nodes on
 /// which another replica uses a volume of the same name, so that the two never share a volume.
 /// Returns the reason as an error if no other node can take the task.
-fn place_without_sharing(view: &mut ClusterView, task: &Task, lost: &LostVolume) -> Result<NodeAssignment, String> {
+fn place_without_sharing(view: &mut ClusterView, task: &Task, lost: &LostVolume) -> Decision {
     let placed = place_elsewhere(view, task, lost.excluded.iter().copied());
     placed.map_err(|reason| if lost.excluded.is_empty() { reason } else { lost.explain() })
 }
@@ -249,7 +346,7 @@ fn place_elsewhere(
     view: &mut ClusterView,
     task: &Task,
     excluded: impl Iterator<Item = NodeId>,
-) -> Result<NodeAssignment, String> {
+) -> Decision {
     let mut group = Group { tasks: vec![task.id], ..group_of(task) };
     let constraints = &mut Arc::make_mut(&mut group.requirements.spec).placement.constraints;
     constraints.extend(excluded.map(|node| format!("node.id!={node}")));
@@ -271,6 +368,8 @@ fn assign_resources(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange]) {
     if !changes.iter().any(|change| waits(&change.task)) {
         return;
     }
+
+    // Collect what the tasks on these nodes already have. For the planned services, `changes` is newer than the store.
     let mut taken: BTreeMap<NodeId, Vec<GenericResource>> = BTreeMap::new();
     let planned: BTreeSet<ServiceId> = changes.iter().map(|change| change.task.service_id).collect();
     let nodes: BTreeSet<NodeId> =
@@ -286,13 +385,14 @@ fn assign_resources(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange]) {
                 .extend(task.assigned.iter().cloned().chain(task.spec.resources.reserved().generic));
         }
     }
+
     for change in changes {
         let node = change.task.node_id.filter(|_| waits(&change.task)).and_then(|node| cluster.tables.nodes.get(node));
         let Some(node) = node else { continue };
-        let has = &node.description.resources.generic;
+        let available = &node.description.resources.generic;
         let reserved = change.task.spec.resources.reserved().generic;
         let taken = taken.entry(node.id).or_default();
-        let assigned = generic_resource::assign(has, taken.iter(), &reserved);
+        let assigned = generic_resource::assign(available, taken.iter(), &reserved);
         taken.extend(assigned.iter().cloned());
         change.modify(|task| task.assigned = assigned);
     }
@@ -331,7 +431,8 @@ pub(super) fn uses_node_resources(TaskChange { task, operation }: &TaskChange) -
     state >= TaskState::Assigned && !state.is_terminal() && *operation != StoreOperation::Delete
 }
 
-fn write_decision(cluster: &ClusterSnapshot<'_>, change: &mut TaskChange, decision: Result<NodeAssignment, String>) {
+/// Moves a task to ASSIGNED, or stores the reason why it has no node.
+fn write_decision(cluster: &ClusterSnapshot<'_>, change: &mut TaskChange, decision: Decision) {
     match decision {
         Ok(NodeAssignment { node, volumes }) => change.modify(|task| {
             task.node_id = Some(node);
@@ -359,18 +460,20 @@ fn may_still_use(cluster: &ClusterSnapshot<'_>, node: NodeId, attached: &VolumeA
     !cluster.is_lost(node) || volume.is_some_and(|volume| volume.status_on(node).is_some())
 }
 
-/// Adds the cluster volumes to `view`, and marks the nodes on which services keep failing. Returns the marks.
+/// Adds the cluster volumes and their users to `view`, and marks the nodes on which a service keeps failing, so that
+/// the scheduler avoids them. Returns these marks.
 fn prepare_view(
     cluster: &ClusterSnapshot<'_>,
     view: &mut ClusterView,
     changes: &[TaskChange],
 ) -> Vec<(NodeId, ServiceId)> {
-    if changes
-        .iter()
-        .any(|change| change.task.spec.container.mounts.iter().any(|mount| mount.kind == MountKind::Cluster))
-    {
-        cluster.tables.csi_volumes.iter().for_each(|volume| view.set_volume(Arc::clone(volume)));
+    let mut mounts = changes.iter().flat_map(|change| &change.task.spec.container.mounts);
+    if mounts.any(|mount| mount.kind == MountKind::Cluster) {
+        for volume in cluster.tables.csi_volumes.iter() {
+            view.set_volume(Arc::clone(volume));
+        }
     }
+
     let mut failures: BTreeMap<(NodeId, ServiceId), usize> = BTreeMap::new();
     for change in changes {
         let task = &change.task;
@@ -381,7 +484,8 @@ fn prepare_view(
             view.reserve_volumes(node, &task.spec, &held.cloned().collect::<Vec<_>>());
         }
         let failed = matches!(status.state, TaskState::Failed | TaskState::Rejected);
-        if failed && cluster.now.end_of_wait(status.timestamp, FAILING_WINDOW).is_some() {
+        let is_recent = cluster.now.end_of_wait(status.timestamp, FAILING_WINDOW).is_some();
+        if failed && is_recent {
             *failures.entry((node, task.service_id)).or_default() += 1;
         }
     }
@@ -389,6 +493,8 @@ fn prepare_view(
     failures.retain(|&(_, id), count| {
         *count >= FAILING_COUNT || cluster.tables.services.get(id).is_some_and(|service| has_failed_move(service))
     });
-    failures.keys().for_each(|&(node, service)| view.set_failing(node, service, true));
+    for &(node, service) in failures.keys() {
+        view.set_failing(node, service, true);
+    }
     failures.into_keys().collect()
 }

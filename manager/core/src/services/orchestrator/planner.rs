@@ -20,7 +20,7 @@ use crate::managed_volumes::{self, Catalog};
 use crate::plan::alert_events;
 use crate::services::allocator;
 
-/// The orchestrator's memory. It is only a cache: it holds nothing that does not follow from the store.
+/// The orchestrator's memory between two plans. It is only a cache: all of it can be computed from the store.
 #[derive(Debug, Default)]
 pub struct Planner {
     /// The state and the time of the last plan.
@@ -36,24 +36,28 @@ struct PlannedService {
     /// The positions of its tasks in the list of all planned tasks.
     tasks: Range<usize>,
     wakeup: NextWakeup,
-    /// Whether the next plan must include the service in any case: the store may reject its changes, or its
-    /// update depends on the room that all other tasks leave.
+    /// Whether the next plan must include the service even if nothing changes. That is so if this plan writes the
+    /// service, because the store may reject the write, or if its update depends on the resources that other services
+    /// leave free.
     is_unsettled: bool,
 }
 
 impl Planner {
-    /// Returns the changes that the cluster needs. The store need not have accepted the last plan.
+    /// Returns the changes that the cluster needs. It does no harm if the store has rejected the previous plan.
     pub fn plan(&mut self, tables: &Tables, now: Timestamp, ids: TaskIdGenerator<'_>) -> Plan {
         self.catch_up(tables, now);
+
+        // A step of an operation on volumes changes where tasks may run, so it is written first, by itself.
         if self.scope.events.contains(&Event::Volumes) {
             let mut wakeup = NextWakeup::default();
-            // A step of an operation on volumes changes where tasks may run, so it is written first.
             let transaction = managed_volumes::plan(tables, now, &mut wakeup, verdict::of_operation);
             if !transaction.is_empty() {
                 return Plan { transaction, next_run: Some(now) };
             }
             self.scope.set_timer(Timer::Volumes, wakeup.time());
         }
+
+        // Decide which tasks each service needs.
         let cluster = ClusterSnapshot::new(tables, now);
         let mut transaction = Transaction::new(now);
         let mut room = Room::new(&cluster);
@@ -74,32 +78,34 @@ impl Planner {
             planned.push(PlannedService { service: plan.service, tasks, wakeup, is_unsettled });
             changes.extend(plan.changes);
         }
-        for id in std::mem::take(&mut self.scope.services).into_iter().filter(|&id| !tables.services.contains(id)) {
-            self.usage.update_service(id, &[]);
-            self.scope.set_awaited(id, Vec::new());
-            self.scope.set_timer(Timer::Service(id), None);
+        self.clear_scope(tables);
+
+        // Find nodes and addresses for the new tasks. The scheduler must first know which tasks are stopping.
+        for plan in &planned {
+            self.usage.update_service(plan.service.id, &changes[plan.tasks.clone()]);
         }
-        planned.iter().for_each(|plan| self.usage.update_service(plan.service.id, &changes[plan.tasks.clone()]));
         self.allocate(&cluster, &mut changes, ids, &mut transaction);
+
         let has_taken = changes.iter().any(takes_something);
-        planned.into_iter().for_each(|plan| self.remember(tables, plan, &changes, has_taken));
-        for TaskChange { task, operation } in changes {
-            match operation {
-                StoreOperation::Keep => {}
-                StoreOperation::Create => transaction.create(Object::Task(task)),
-                StoreOperation::Update => transaction.update(Object::Task(task)),
-                StoreOperation::Delete => transaction.delete(ObjectKey::Task(task.id), task.meta.version),
-            }
+        for plan in planned {
+            self.remember(tables, plan, &changes, has_taken);
         }
+        write_tasks(&mut transaction, changes);
         Plan { transaction, next_run: self.scope.next_timer() }
     }
 
-    /// Like [`plan`](Self::plan), but also makes the complete plan, and panics if the two differ.
+    /// Returns the same as [`plan`](Self::plan), and checks the result against a plan for all services.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the two plans differ, which means that the planner has skipped a service that needed a change.
     pub fn plan_and_verify(&mut self, tables: &Tables, now: Timestamp, ids: TaskIdGenerator<'_>) -> Plan {
-        let mut used = Vec::new();
-        let plan = self.plan(tables, now, &mut || *used.push_mut(ids()));
-        let mut used = used.into_iter();
-        let complete = Self::default().plan(tables, now, &mut || used.next().unwrap_or(TaskId::from_u128(0)));
+        // Both plans must give their new tasks the same IDs.
+        let mut used_ids = Vec::new();
+        let plan = self.plan(tables, now, &mut || *used_ids.push_mut(ids()));
+        let mut used_ids = used_ids.into_iter();
+        let complete = Self::default().plan(tables, now, &mut || used_ids.next().unwrap_or(TaskId::from_u128(0)));
+
         let [own, reference] = [&plan, &complete].map(|plan| {
             Vec::from_iter(plan.transaction.actions.iter().filter(|action| !only_recounts_nodes(tables, action)))
         });
@@ -116,21 +122,23 @@ impl Planner {
 
     /// Adds everything that has happened since the last plan to the scope.
     fn catch_up(&mut self, tables: &Tables, now: Timestamp) {
-        let [old, new] = [&self.tables, tables]
+        // Start over if the cluster's version or its orchestration settings have changed, because they affect every
+        // service. Do the same if the clock was set back, because all timers are then wrong.
+        let [old_settings, new_settings] = [&self.tables, tables]
             .map(|tables| tables.cluster().map(|cluster| (cluster.version, &cluster.spec.orchestration)));
-        // Timers are of no use once the clock was set back.
-        if old != new || now < self.now {
+        if old_settings != new_settings || now < self.now {
             *self = Self::default();
         }
-        // The first service starts the backups of the cluster.
-        if self.tables.services.is_empty() {
+
+        // The backups of the cluster's state begin when the first service appears.
+        let had_no_services = self.tables.services.is_empty();
+        // An operation in these phases waits for a claim or for the end of a job, and any change may bring that.
+        let has_waiting_operation =
+            tables.volume_operations.iter().any(|operation| matches!(operation.phase, Phase::Waiting | Phase::Stopping));
+        if had_no_services || has_waiting_operation {
             self.scope.events.insert(Event::Volumes);
         }
-        // Any change can take or release a claim that an operation asks for, or end a job that it waits for.
-        if tables.volume_operations.iter().any(|operation| matches!(operation.phase, Phase::Waiting | Phase::Stopping))
-        {
-            self.scope.events.insert(Event::Volumes);
-        }
+
         for change in tables.changes_since(&self.tables) {
             if let ObjectKey::Node(id) = change.key {
                 self.usage.update_node(tables, id);
@@ -142,7 +150,21 @@ impl Planner {
         self.now = now;
     }
 
+    /// Empties the list of services to plan, and forgets those that have been deleted.
+    fn clear_scope(&mut self, tables: &Tables) {
+        for id in std::mem::take(&mut self.scope.services) {
+            if !tables.services.contains(id) {
+                self.usage.update_service(id, &[]);
+                self.scope.set_awaited(id, Vec::new());
+                self.scope.set_timer(Timer::Service(id), None);
+            }
+        }
+    }
+
     /// Gives addresses, nodes and volumes to the tasks, and addresses to the proxies.
+    ///
+    /// This consumes the events. If an event causes a write, it is put back: the store may reject the write, and the
+    /// next plan must then repeat it.
     fn allocate(
         &mut self,
         cluster: &ClusterSnapshot<'_>,
@@ -151,57 +173,75 @@ impl Planner {
         tx: &mut Transaction,
     ) {
         let events = std::mem::take(&mut self.scope.events);
-        let start = tx.actions.len();
+
         let mut new_proxies = Vec::new();
         if events.contains(&Event::Proxies) {
+            let actions_before = tx.actions.len();
             addressing::delete_orphaned_attachments(cluster, tx);
             new_proxies = addressing::plan_proxies(cluster, tx);
+            if tx.actions.len() > actions_before || !new_proxies.is_empty() {
+                self.scope.events.insert(Event::Proxies);
+            }
         }
-        // An event stays until the store has accepted its consequences.
-        if tx.actions.len() > start || !new_proxies.is_empty() {
-            self.scope.events.insert(Event::Proxies);
-        }
+
         let mut addresses = allocator::AddressAllocator::new(cluster.tables);
         addressing::admit_new_tasks(cluster, changes, &mut addresses);
 
+        // Without this event, none of the planned services uses a volume, so the catalog need not be built.
         let has_volumes = events.contains(&Event::Volumes);
         let mut catalog = if has_volumes { Catalog::new(cluster.tables) } else { Catalog::empty(cluster.tables) };
         let mut wakeup = NextWakeup::default();
         placement::place(cluster, &mut self.usage.view, &mut catalog, &mut addresses, changes, &mut wakeup);
         addressing::finish(cluster, addresses, new_proxies, ids, tx);
-        let start = tx.actions.len();
+
         if has_volumes {
+            let actions_before = tx.actions.len();
             catalog.write(tx);
             csi_volumes::update_publish_status(cluster, changes, tx);
             self.scope.set_timer(Timer::VolumeOutage, wakeup.time());
-        }
-        if tx.actions.len() > start {
-            self.scope.events.insert(Event::Volumes);
+            if tx.actions.len() > actions_before {
+                self.scope.events.insert(Event::Volumes);
+            }
         }
     }
 
-    /// `has_taken` says that the plan has given tasks something for which others may wait. That becomes free
-    /// again without an event if the store rejects the plan.
-    fn remember(&mut self, tables: &Tables, planned: PlannedService, all: &[TaskChange], has_taken: bool) {
+    /// Records when a service must be planned again: in the next plan, at a time, or after certain events.
+    ///
+    /// `all_changes` has the tasks of all planned services. `has_taken` says that this plan gives some task an address,
+    /// resources or a host port.
+    fn remember(&mut self, tables: &Tables, planned: PlannedService, all_changes: &[TaskChange], has_taken: bool) {
         let id = planned.service.id;
-        let changes = &all[planned.tasks];
+        let changes = &all_changes[planned.tasks];
         self.usage.adopt_placed(id, changes);
         self.scope.set_timer(Timer::Service(id), planned.wakeup.time());
+
         let events = awaited_events(tables, &planned.service, changes);
-        let may_have_lost =
+        // The service may be waiting for something that this plan has given to another task. If the store rejects the
+        // plan, that is free again, but no event says so.
+        let may_be_crowded_out =
             has_taken && events.iter().any(|event| matches!(event, Event::Resources | Event::Addresses));
         self.scope.set_awaited(id, events);
-        if planned.is_unsettled
-            || may_have_lost
-            || changes.iter().any(|change| change.operation != StoreOperation::Keep)
-        {
+
+        let writes_tasks = changes.iter().any(|change| change.operation != StoreOperation::Keep);
+        if planned.is_unsettled || may_be_crowded_out || writes_tasks {
             self.scope.services.insert(id);
         }
     }
 }
 
-/// Returns whether an action only updates the numbers of nodes in the reason why a task waits. The
-/// incremental plan leaves these until something happens that could help the task.
+fn write_tasks(transaction: &mut Transaction, changes: Vec<TaskChange>) {
+    for TaskChange { task, operation } in changes {
+        match operation {
+            StoreOperation::Keep => {}
+            StoreOperation::Create => transaction.create(Object::Task(task)),
+            StoreOperation::Update => transaction.update(Object::Task(task)),
+            StoreOperation::Delete => transaction.delete(ObjectKey::Task(task.id), task.meta.version),
+        }
+    }
+}
+
+/// Returns whether an action only changes the numbers in a reason such as "no suitable node (insufficient resources on
+/// 3 nodes)". The incremental plan may leave such a reason outdated until something happens that could help the task.
 fn only_recounts_nodes(tables: &Tables, action: &Action) -> bool {
     let Action::Update(Object::Task(after)) = action else { return false };
     let has_no_node = |status: &skep_model::TaskStatus| {
@@ -237,8 +277,8 @@ fn rollback_plan(cluster: &ClusterSnapshot<'_>, before: &Service, mut after: Arc
     Plan { transaction, next_run: Some(cluster.now) }
 }
 
-/// Tells the receivers of alerts that an update has failed. If it belongs to a release, that fails next and
-/// has an alert of its own.
+/// Queues an alert about the rollback of an update. Does nothing if the update belongs to a release, because the
+/// release then fails and has its own alert.
 fn announce_rollback(tables: &Tables, tx: &mut Transaction, before: &Service, after: &Service) {
     let name = &after.spec.name;
     let mut rollouts = tables.applications.find(Key::Changing).filter_map(|application| application.rollout.as_ref());

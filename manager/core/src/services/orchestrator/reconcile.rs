@@ -23,9 +23,13 @@ pub(super) fn reconcile_service(
 ) {
     plan.mark_orphans(cluster);
     plan.stop_held_tasks(cluster);
+
     if plan.service.removed {
+        // Services that are removed together stop in the reverse order of their dependencies.
         if !dependencies::awaits_dependents(cluster.tables, &plan.service, cluster.now, wakeup) {
-            plan.changes.iter_mut().for_each(|change| change.advance_desired_state(TaskState::Remove));
+            for change in &mut plan.changes {
+                change.advance_desired_state(TaskState::Remove);
+            }
         }
     } else if let Some(schedule) = plan.service.spec.schedule.clone() {
         check_dependencies(plan, cluster);
@@ -35,34 +39,61 @@ pub(super) fn reconcile_service(
     } else if let Some(one_off) = plan.service.one_off.clone() {
         one_off::reconcile(plan, one_off, cluster, ids, wakeup);
     } else {
-        let dependency = check_dependencies(plan, cluster);
-        plan.remove_previous_job_runs();
-        plan.stop_misplaced_tasks(cluster, wakeup);
-        colocation::stop_separated_tasks(plan, cluster);
-        plan.stop_duplicates();
-        plan.update_targets();
-        let wanted = plan.desired_slots(cluster);
-        plan.remove_surplus_slots(&wanted);
-        if let Some(reason) = dependency.filter(|_| dependencies::has_run(cluster.tables, &plan.service)) {
-            restart_with_previous_version(plan, cluster, &wanted, ids, wakeup);
-            updater::postpone(plan, cluster, &reason);
-        } else {
-            restart::fill_empty_slots(plan, cluster, &wanted, ids, wakeup);
-            if !plan.is_job() {
-                updater::advance(plan, cluster, room, ids, wakeup);
-            }
-            restart::start_replacements(plan, cluster, wakeup);
-        }
+        reconcile_slots(plan, cluster, room, ids, wakeup);
     }
+
     plan.set_drain_timeouts();
     // Scheduled jobs limit their history in `schedule::reconcile`.
     if plan.service.removed || plan.service.spec.schedule.is_none() {
         reaper::reap(plan, cluster);
     }
-    plan.changes.retain(|change| change.operation != StoreOperation::Delete || change.task.meta.version != 0);
+    // A task that this plan both creates and deletes was never stored, so the store must not hear of it.
+    plan.changes.retain(|change| {
+        let is_stored = change.task.meta.version != 0;
+        is_stored || change.operation != StoreOperation::Delete
+    });
 }
 
-/// Returns why the service waits for a dependency. If it no longer does, records that.
+/// Gives an ordinary service or job one task of the current spec in each of its slots.
+fn reconcile_slots(
+    plan: &mut ServicePlan,
+    cluster: &ClusterSnapshot<'_>,
+    room: &mut Room<'_>,
+    ids: TaskIdGenerator<'_>,
+    wakeup: &mut NextWakeup,
+) {
+    let unmet_dependency = check_dependencies(plan, cluster);
+
+    // Stop the tasks that may not continue. This comes first, so that their slots count as empty below.
+    plan.remove_previous_job_runs();
+    plan.stop_misplaced_tasks(cluster, wakeup);
+    colocation::stop_separated_tasks(plan, cluster);
+    plan.stop_duplicates();
+    plan.update_targets();
+
+    // Scale.
+    let wanted = plan.desired_slots(cluster);
+    plan.remove_surplus_slots(&wanted);
+
+    // A service that has run before keeps its previous version while its update waits for a dependency. A new service
+    // gets its tasks below, and `placement` holds them back.
+    if let Some(reason) = unmet_dependency
+        && dependencies::has_run(cluster.tables, &plan.service)
+    {
+        restart_with_previous_version(plan, cluster, &wanted, ids, wakeup);
+        updater::postpone(plan, cluster, &reason);
+        return;
+    }
+
+    restart::fill_empty_slots(plan, cluster, &wanted, ids, wakeup);
+    // A job has no rolling update: a new spec starts a new run.
+    if !plan.is_job() {
+        updater::advance(plan, cluster, room, ids, wakeup);
+    }
+    restart::start_replacements(plan, cluster, wakeup);
+}
+
+/// Returns why the service waits for a dependency, if it does. If the wait has just ended, records that in the service.
 fn check_dependencies(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>) -> Option<String> {
     let reason = dependencies::waiting_reason(cluster.tables, &plan.service);
     if plan.service.awaits_dependencies && reason.is_none() {

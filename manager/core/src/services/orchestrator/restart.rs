@@ -20,11 +20,14 @@ use super::service_plan::ServicePlan;
 use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator, update_config};
 use crate::managed_volumes::mounts::uses_local_volumes;
 
-const DELAY: Duration = Duration::from_secs(5);
+/// The restart delay of a service that has not set one.
+const DEFAULT_DELAY: Duration = Duration::from_secs(5);
 /// Number of consecutive failures that get the initial restart delay. Each further failure doubles
 /// the delay, up to [`DELAY_MAX`].
 const FAILURES_WITHOUT_BACKOFF: usize = 2;
 const DELAY_MAX: Duration = Duration::from_secs(120);
+/// A limit that keeps the doubling from overflowing.
+const DOUBLINGS_MAX: u32 = 8;
 /// A task that ran for this long counts as successful, even if it failed in the end.
 const SUCCESSFUL_RUN: Duration = Duration::from_secs(60);
 /// Maximum number of tasks created for a service in one plan. Limits the memory that a plan needs.
@@ -47,33 +50,49 @@ pub(super) fn fill_empty_slots(
             change.advance_desired_state(TaskState::Shutdown);
         }
     }
+
     let filled: BTreeSet<Slot> =
         plan.changes.iter().filter(|change| change.is_live()).map(|change| change.task.slot).collect();
-    let kept = plan.changes.iter().filter(|change| change.task.desired_state < TaskState::Remove);
-    let newest: BTreeMap<Slot, &Task> = kept.map(|change| (change.task.slot, &*change.task)).collect();
-    let unfinished = plan.changes.iter().filter(|change| blocks_slot(cluster, &change.task));
-    let occupied: BTreeSet<Slot> = unfinished.map(|change| change.task.slot).collect();
     if wanted.is_subset(&filled) {
         return;
     }
+
     let histories = slot_histories(plan);
-    let tasks_in = |slot: Slot| histories[&slot].iter().map(|change| &*change.task);
-    let new_tasks = wanted.difference(&filled).filter_map(|&slot| {
-        let desired = match newest.get(&slot) {
-            // A task of the job's previous run is still stopping in this slot, so only prepare the
-            // new task.
-            None if plan.is_job() && occupied.contains(&slot) => TaskState::Ready,
-            None => plan.target_state(),
-            Some(newest) if !may_restart(plan, cluster, newest, tasks_in(slot), wakeup) => return None,
-            Some(newest) if waits_after_rejection(plan, cluster, newest, &histories[&slot], wakeup) => return None,
-            Some(_) => TaskState::Ready,
-        };
-        let mut change = plan.new_task(cluster, slot, desired, ids);
+    let limit = plan.free_capacity().min(NEW_TASKS_MAX);
+    let mut new_tasks = Vec::new();
+    for &slot in wanted.difference(&filled) {
+        if new_tasks.len() == limit {
+            break;
+        }
+        let history = histories.get(&slot).map_or(&[][..], Vec::as_slice);
+        let Some(desired_state) = state_of_new_task(plan, cluster, history, wakeup) else { continue };
+        let mut change = plan.new_task(cluster, slot, desired_state, ids);
         assign_global_task(&mut change.task, slot);
-        Some(change)
-    });
-    let new_tasks: Vec<_> = new_tasks.take(plan.free_capacity().min(NEW_TASKS_MAX)).collect();
+        new_tasks.push(change);
+    }
     plan.changes.extend(new_tasks);
+}
+
+/// Returns the desired state for a new task in an empty slot, or `None` if the slot gets no task now. `history` has the
+/// earlier tasks of the slot.
+fn state_of_new_task(
+    plan: &ServicePlan,
+    cluster: &ClusterSnapshot<'_>,
+    history: &[&TaskChange],
+    wakeup: &mut NextWakeup,
+) -> Option<TaskState> {
+    let tasks = || history.iter().map(|change| &*change.task);
+    let Some(ended) = tasks().rfind(|task| task.desired_state < TaskState::Remove) else {
+        // The slot is new, so its task can start immediately, unless the previous run of a job is still stopping there.
+        let is_occupied = plan.is_job() && tasks().any(|task| blocks_slot(cluster, task));
+        return Some(if is_occupied { TaskState::Ready } else { plan.target_state() });
+    };
+    if !may_restart(plan, cluster, ended, tasks(), wakeup) || waits_after_rejection(plan, cluster, ended, history, wakeup)
+    {
+        return None;
+    }
+    // Only prepare the replacement. `start_replacements` starts it after the restart delay.
+    Some(TaskState::Ready)
 }
 
 /// Assigns a task of a global service to the node of its slot.
@@ -101,6 +120,7 @@ pub(super) fn may_restart<'a>(
     wakeup: &mut NextWakeup,
 ) -> bool {
     let state = ended.status.state;
+    // The policy only applies to a task of the current spec that has ended by itself.
     if !ended_without_stop(ended) || plan.is_dirty(ended) {
         return true;
     }
@@ -111,6 +131,8 @@ pub(super) fn may_restart<'a>(
         RestartCondition::OnFailure if state == TaskState::Complete => return false,
         RestartCondition::OnFailure | RestartCondition::Any => {}
     }
+
+    // Count the failures within the policy's window. Zero means no limit, for both the attempts and the window.
     let Some(attempts) = policy.max_attempts.filter(|&attempts| attempts > 0) else { return true };
     let window = policy.window.filter(|window| !window.is_zero()).map(skep_model::units::Nanos::duration);
     let failures = history.filter(|task| !plan.is_dirty(task) && ended_without_stop(task));
@@ -121,6 +143,7 @@ pub(super) fn may_restart<'a>(
     // A slot that has failed n times has been restarted only n - 1 times so far. Therefore, compare
     // with `<=` to allow `attempts` restarts.
     let allowed = (recent.len() as u64) <= attempts;
+    // The slot gets another chance when its oldest failure leaves the window.
     if !allowed && let (Some(window), Some(&oldest)) = (window, recent.iter().min()) {
         wakeup.request(oldest.plus(window));
     }
@@ -136,13 +159,17 @@ fn waits_after_rejection(
     history: &[&TaskChange],
     wakeup: &mut NextWakeup,
 ) -> bool {
-    let is_rejected = ended.status.state == TaskState::Rejected && !plan.is_dirty(ended);
+    if ended.status.state != TaskState::Rejected || plan.is_dirty(ended) {
+        return false;
+    }
     // Measure from `updated_at`, which comes from the leader's clock. The timestamp in the task's
     // status comes from the node's clock, which may be wrong.
-    let end = cluster.now.end_of_wait(ended.meta.updated_at, delay(plan, cluster, history)).filter(|_| is_rejected);
-    end.inspect(|&end| wakeup.request(end)).is_some()
+    let Some(end) = cluster.now.end_of_wait(ended.meta.updated_at, delay(plan, cluster, history)) else { return false };
+    wakeup.request(end);
+    true
 }
 
+/// Returns whether a task has ended by itself, and not because the orchestrator stopped it.
 fn ended_without_stop(task: &Task) -> bool {
     matches!(task.status.state, TaskState::Complete | TaskState::Failed | TaskState::Rejected)
 }
@@ -173,29 +200,15 @@ pub(super) fn start_replacements(plan: &mut ServicePlan, cluster: &ClusterSnapsh
             continue;
         }
         let history = &histories[&change.task.slot];
+        // After a rejection, the delay has already passed before this task was created.
         let has_waited = predecessor(history).is_some_and(|task| task.status.state == TaskState::Rejected);
         let delay = if has_waited { Duration::ZERO } else { delay(plan, cluster, history) };
         if let Some(due) = cluster.now.end_of_wait(change.task.meta.created_at, delay) {
             wakeup.request(due);
             continue;
         }
-        // A replacement that uses local volumes and has no node yet may end up on the old task's
-        // node. It must not start before the old task has ended, even if that node is lost.
-        let waits_for_node = change.task.node_id.is_none() && uses_local_volumes(&change.task);
-        let may_run = |task: &Task| !task.status.state.is_terminal() && task.node_id.is_some();
-        // A task on a drained node may need a while for its open requests. New ones should not wait for it.
-        let may_overlap = |task: &Task| {
-            let is_evicted =
-                !task.desired_state.is_wanted() && task.node_id.is_some_and(|node| cluster.must_evict_tasks(node));
-            is_evicted
-                && !task.spec.exclusive
-                && !uses_local_volumes(task)
-                && update_config::effective(cluster, &plan.service, false).order == UpdateOrder::StartFirst
-        };
         let mut others = history.iter().map(|other| &*other.task).filter(|other| other.id != change.task.id);
-        let occupied = others
-            .any(|other| (blocks_slot(cluster, other) && !may_overlap(other)) || (waits_for_node && may_run(other)));
-        if !occupied {
+        if !others.any(|other| must_wait_for(plan, cluster, &change.task, other)) {
             startable.push(index);
         }
     }
@@ -203,6 +216,28 @@ pub(super) fn start_replacements(plan: &mut ServicePlan, cluster: &ClusterSnapsh
     for index in startable {
         plan.changes[index].advance_desired_state(target_state);
     }
+}
+
+/// Returns whether `replacement` must not start yet because of `old`, an earlier task of the same slot.
+fn must_wait_for(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, replacement: &Task, old: &Task) -> bool {
+    // A replacement that uses local volumes and has no node yet may end up on the old task's
+    // node. It must not start before the old task has ended, even if that node is lost.
+    let old_may_run = !old.status.state.is_terminal() && old.node_id.is_some();
+    if old_may_run && replacement.node_id.is_none() && uses_local_volumes(replacement) {
+        return true;
+    }
+    if !blocks_slot(cluster, old) {
+        return false;
+    }
+
+    // A task on a drained node may need a while for its open requests. If the service allows two tasks to overlap, the
+    // replacement does not wait for that.
+    let is_evicted = !old.desired_state.is_wanted() && old.node_id.is_some_and(|node| cluster.must_evict_tasks(node));
+    let may_overlap = is_evicted
+        && !old.spec.exclusive
+        && !uses_local_volumes(old)
+        && update_config::effective(cluster, &plan.service, false).order == UpdateOrder::StartFirst;
+    !may_overlap
 }
 
 /// Returns the history of each slot: its tasks, oldest first.
@@ -214,27 +249,29 @@ fn slot_histories(plan: &ServicePlan) -> BTreeMap<Slot, Vec<&TaskChange>> {
     histories
 }
 
+/// Returns the newest task of a slot that has ended or is being stopped.
 fn predecessor<'a>(history: &[&'a TaskChange]) -> Option<&'a Task> {
     history.iter().rev().find(|change| !change.is_live()).map(|change| &*change.task)
 }
 
-/// Returns how long a slot's replacement task waits before it starts. The delay is zero if the
-/// previous task was stopped on purpose.
+/// Returns how long the replacement task of a slot waits before it starts.
 fn delay(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, history: &[&TaskChange]) -> Duration {
-    let was_not_stopped = predecessor(history).is_some_and(|task| {
-        ended_without_stop(task)
-            && !plan.is_dirty(task)
-            && task.node_id.is_none_or(|node| !cluster.must_evict_tasks(node))
-    });
-    if !was_not_stopped {
+    let Some(previous) = predecessor(history) else { return Duration::ZERO };
+    // The delay protects against a program that keeps crashing. An update or a drain is no reason to wait.
+    let is_evicted = previous.node_id.is_some_and(|node| cluster.must_evict_tasks(node));
+    if !ended_without_stop(previous) || plan.is_dirty(previous) || is_evicted {
         return Duration::ZERO;
     }
+
     let policy = plan.service.spec.task_template.restart_policy.as_ref();
-    let is_restarted_at_once =
-        predecessor(history).is_some_and(|task| task.follows_compose && task.has_ended_on_purpose());
-    let default = if is_restarted_at_once { Duration::ZERO } else { DELAY };
-    let base = policy.and_then(|policy| policy.delay).map_or(default, skep_model::units::Nanos::duration);
-    let failed = failures_in_a_row(plan, cluster, history);
-    let doublings = u32::try_from(failed.saturating_sub(FAILURES_WITHOUT_BACKOFF)).unwrap_or(0).min(8);
+    let base = match policy.and_then(|policy| policy.delay) {
+        Some(delay) => delay.duration(),
+        // Under Compose, a program that exits in order to restart itself comes back immediately.
+        None if previous.follows_compose && previous.has_ended_on_purpose() => Duration::ZERO,
+        None => DEFAULT_DELAY,
+    };
+    let failures = failures_in_a_row(plan, cluster, history);
+    let doublings = u32::try_from(failures.saturating_sub(FAILURES_WITHOUT_BACKOFF)).unwrap_or(0).min(DOUBLINGS_MAX);
+    // A configured delay above the maximum is kept, but does not grow.
     (base * 2u32.pow(doublings)).min(DELAY_MAX.max(base))
 }

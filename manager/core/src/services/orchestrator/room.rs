@@ -22,6 +22,7 @@ pub(super) struct Room<'a> {
     nodes: BTreeSet<NodeId>,
     /// The results of [`vacated_slots`] that were needed so far.
     vacated: BTreeMap<ServiceId, Vec<NodeId>>,
+    /// Whether a prediction was made since the last call of [`take_usage`](Self::take_usage).
     is_used: bool,
 }
 
@@ -30,7 +31,8 @@ impl<'a> Room<'a> {
         Self { cluster, view: ClusterView::default(), nodes: BTreeSet::new(), vacated: BTreeMap::new(), is_used: false }
     }
 
-    /// Returns whether the forecast was asked since the last call.
+    /// Returns whether a prediction was made since the last call. The plan of the current service then depends on the
+    /// tasks of other services.
     pub(super) const fn take_usage(&mut self) -> bool {
         std::mem::replace(&mut self.is_used, false)
     }
@@ -84,11 +86,18 @@ impl<'a> Room<'a> {
     /// replacements of its stopped tasks.
     fn load(&mut self, id: NodeId) {
         let cluster = self.cluster;
-        let Some(node) = cluster.tables.nodes.get(id).filter(|_| self.nodes.insert(id)) else { return };
+        let Some(node) = cluster.tables.nodes.get(id) else { return };
+        if !self.nodes.insert(id) {
+            return;
+        }
+        // The cluster volumes are loaded once, together with the first node.
         if self.nodes.len() == 1 {
-            cluster.tables.csi_volumes.iter().for_each(|volume| self.view.set_volume(Arc::clone(volume)));
+            for volume in cluster.tables.csi_volumes.iter() {
+                self.view.set_volume(Arc::clone(volume));
+            }
         }
         self.view.set_node(Arc::clone(node));
+
         let mut with_former_tasks = BTreeSet::new();
         for task in cluster.tables.tasks_of_node(id) {
             if stays(task) {
@@ -97,11 +106,10 @@ impl<'a> Room<'a> {
                 with_former_tasks.insert(task.service_id);
             }
         }
-        for service in with_former_tasks
-            .into_iter()
-            .filter_map(|id| cluster.tables.services.get(id))
-            .filter(|service| !service.removed)
-        {
+
+        // The replacement of a stopped task will probably want the same node, so keep its resources reserved.
+        let services = with_former_tasks.into_iter().filter_map(|service| cluster.tables.services.get(service));
+        for service in services.filter(|service| !service.removed) {
             let vacated = self.vacated.entry(service.id).or_insert_with(|| vacated_slots(cluster, service.id));
             for _ in 0..vacated.iter().filter(|&&node| node == id).count() {
                 self.claim(id, TaskRequirements::of_new_task(service));
@@ -110,6 +118,7 @@ impl<'a> Room<'a> {
     }
 }
 
+/// Returns whether a task is on a node, and is not being stopped.
 fn stays(task: &Task) -> bool {
     task.is_runnable() && task.status.state >= TaskState::Assigned
 }
@@ -121,11 +130,16 @@ fn vacated_slots(cluster: &ClusterSnapshot<'_>, service: ServiceId) -> Vec<NodeI
     for task in cluster.tables.tasks_of_service(service) {
         slots.entry(task.slot).or_default().push(task);
     }
-    let vacated = slots.values().filter(|tasks| !tasks.iter().any(|task| stays(task))).filter_map(|tasks| {
+
+    let mut nodes = Vec::new();
+    for tasks in slots.values() {
         // A task that has just failed is still wanted, and its replacement does not exist yet.
         let needs_task = tasks.iter().any(|task| task.desired_state.is_wanted() && !task.is_done());
-        let placed = tasks.iter().filter(|task| needs_task && task.status.state >= TaskState::Assigned);
-        placed.max_by_key(|task| task.meta.created_at)?.node_id
-    });
-    vacated.collect()
+        if !needs_task || tasks.iter().any(|task| stays(task)) {
+            continue;
+        }
+        let placed = tasks.iter().filter(|task| task.status.state >= TaskState::Assigned);
+        nodes.extend(placed.max_by_key(|task| task.meta.created_at).and_then(|task| task.node_id));
+    }
+    nodes
 }

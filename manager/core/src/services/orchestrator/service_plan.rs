@@ -9,7 +9,7 @@ use skep_model::constraint::Constraint;
 use skep_model::owner::Author;
 use skep_model::service::UpdateObstacle;
 use skep_model::task::{Slot, TaskStatus};
-use skep_model::{Node, NodeId, Service, ServiceMode, ServiceSpec, Task, TaskState};
+use skep_model::{Availability, Node, NodeId, Service, ServiceMode, ServiceSpec, Task, TaskState};
 
 use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskChange, TaskIdGenerator, local_volumes};
 use crate::managed_volumes::mounts;
@@ -21,23 +21,26 @@ use crate::services::listening::UsualPorts;
 /// A service and its tasks, with the changes planned so far.
 pub(crate) struct ServicePlan {
     pub(crate) service: Arc<Service>,
+    /// All tasks of the service, oldest first, including those that do not change.
     pub(crate) changes: Vec<TaskChange>,
     /// The nodes of the tasks that do not satisfy the service's current placement constraints. Only filled while
     /// some task still has older placement settings. The rolling update replaces the tasks on these
     /// nodes in batches, so that the tasks do not all stop at once.
     newly_excluded: BTreeSet<NodeId>,
-    /// Only computed if the plan creates a task.
+    /// The ports on which earlier tasks have listened. Only computed if the plan creates a task.
     usual_ports: OnceCell<UsualPorts>,
 }
 
 impl ServicePlan {
     pub(crate) fn new(cluster: &ClusterSnapshot<'_>, service: &Arc<Service>) -> Self {
         let mut changes: Vec<_> = cluster.tables.tasks_of_service(service.id).map(TaskChange::stored).collect();
-        // Oldest first. Tasks that were created at the same time are in the order of their slots.
-        // The order of the log also holds if the clock was set back. A job would otherwise not see its last run.
+        // Sort by the position in the Raft log, not by time. After the clock was set back, a job would otherwise not
+        // see its last run. Tasks from the same transaction are in the order of their slots.
         changes.sort_by_key(|change| (change.task.meta.spec_version, change.task.slot, change.task.id));
         let mut plan =
             Self { service: service.clone(), changes, newly_excluded: BTreeSet::new(), usual_ports: OnceCell::new() };
+
+        // If the placement settings have changed, find the nodes that they now exclude.
         if plan.changes.iter().any(|change| plan.has_other_placement(&change.task)) {
             let constraints = plan.constraints();
             let is_excluded =
@@ -100,6 +103,7 @@ impl ServicePlan {
         if self.is_job() { TaskState::Complete } else { TaskState::Running }
     }
 
+    /// Returns the number of the current run of a job, or `None` for other services.
     fn iteration(&self) -> Option<u64> {
         self.service.job_status.map(|status| status.iteration)
     }
@@ -126,86 +130,82 @@ impl ServicePlan {
 
     /// Stops tasks that may no longer run on their node. Their slots get new tasks.
     ///
-    /// There are two exceptions. Tasks that violate newly changed constraints are left to the
-    /// rolling update. A task on a lost node is kept if no other node can run it, because it may still be running when the
-    /// node returns. That applies to local volumes, to global services, and under `skep up` to constraints.
+    /// There are two exceptions. Tasks that violate newly changed constraints are left to the rolling update. And some
+    /// tasks wait for their lost node: see [`reason_to_await_node`].
     pub(super) fn stop_misplaced_tasks(&mut self, cluster: &ClusterSnapshot<'_>, wakeup: &mut NextWakeup) {
-        let allows_fresh_volumes = self.service.spec.fresh_volumes;
         let constraints = self.constraints();
-        let newly_excluded = std::mem::take(&mut self.newly_excluded);
-        let service = self.service.clone();
         for change in self.changes.iter_mut().filter(|change| change.is_live()) {
-            let Some(node_id) = change.task.node_id else { continue };
-            // A broken node can still stop its tasks. The primary of a database has to end before a replica takes over.
-            if let Some(node) = cluster.tables.nodes.get(node_id).filter(|node| node.restrictions.is_out_of_service) {
-                if node.is_down_for(change.task.id) || node.is_drained() {
+            let task = &change.task;
+            let Some(node_id) = task.node_id else { continue };
+            let node = cluster.tables.nodes.get(node_id);
+
+            // A node that is out of service can still stop its tasks, so they do not wait for it. The primary of a
+            // database has to end before a replica takes over.
+            if let Some(node) = node.filter(|node| node.restrictions.is_out_of_service) {
+                if node.is_down_for(task.id) || node.is_drained() {
                     change.advance_desired_state(TaskState::Shutdown);
                 }
                 continue;
             }
 
-            let violates_constraints = cluster.tables.nodes.get(node_id).is_some_and(|node| {
-                node.spec.availability == skep_model::Availability::Active
-                    && !newly_excluded.contains(&node_id)
-                    && (allows_fresh_volumes || !mounts::is_irreplaceable(&change.task))
+            let awaits_node = reason_to_await_node(cluster, &self.service, &constraints, task, wakeup);
+            if uses_drained_volume(cluster, task) {
+                change.advance_desired_state(TaskState::Shutdown);
+                continue;
+            }
+            if let Some(reason) = awaits_node {
+                if task.status.error != reason {
+                    change.modify(|task| task.status.error = reason);
+                }
+                continue;
+            }
+
+            // The node has changed, for example by losing a label. A task whose data is there stays nevertheless.
+            let must_leave_node = node.is_some_and(|node| {
+                node.spec.availability == Availability::Active
+                    && !self.newly_excluded.contains(&node_id)
+                    && (self.service.spec.fresh_volumes || !mounts::is_irreplaceable(task))
                     && constraints.iter().any(|constraint| !constraint.is_satisfied_by(node))
             });
-            let drained = change.task.volumes.iter().any(|attached| {
-                let volume = cluster.tables.csi_volumes.get(attached.id);
-                volume.is_some_and(|volume| volume.spec.cluster.availability == skep_model::Availability::Drain)
-            });
-            let is_only_place = |_: &String| change.task.follows_compose && !has_place(cluster, &service, &constraints);
-            let waits = match change.task.slot {
-                _ if !cluster.is_lost(node_id) => None,
-                Slot::Node(_) => outage(cluster, &service, &change.task),
-                Slot::Replica(_) if allows_fresh_volumes => {
-                    outage(cluster, &service, &change.task).filter(is_only_place)
-                }
-                Slot::Replica(_) => local_volumes::outage(cluster, &change.task, wakeup)
-                    .or_else(|| outage(cluster, &service, &change.task).filter(is_only_place)),
-            };
-            match waits {
-                Some(reason) if !drained && change.task.status.error == reason => {}
-                Some(reason) if !drained => change.modify(|task| task.status.error = reason),
-                _ if violates_constraints || drained || cluster.must_evict_tasks(node_id) => {
-                    change.advance_desired_state(TaskState::Shutdown);
-                }
-                // The node has returned.
-                _ if change.task.status.state == TaskState::Running && !change.task.status.error.is_empty() => {
-                    change.modify(|task| task.status.error.clear());
-                }
-                _ => {}
+            if must_leave_node || cluster.must_evict_tasks(node_id) {
+                change.advance_desired_state(TaskState::Shutdown);
+            } else if task.status.state == TaskState::Running && !task.status.error.is_empty() {
+                // The task has waited for its node, which has now returned.
+                change.modify(|task| task.status.error.clear());
             }
         }
-        self.newly_excluded = newly_excluded;
     }
 
     /// Stops surplus tasks, so that each slot keeps at most one task of the current spec and one of
     /// an older spec. Surplus tasks appear if an update starts before the previous update's tasks
     /// run, or if the leader repeats a write that had succeeded.
     pub(super) fn stop_duplicates(&mut self) {
+        // The index of the task to keep, by its slot and by whether it is outdated.
         let mut kept: BTreeMap<(Slot, bool), usize> = BTreeMap::new();
-        for at in 0..self.changes.len() {
-            let task = &self.changes[at].task;
-            if !self.changes[at].is_live() {
+        for index in 0..self.changes.len() {
+            if !self.changes[index].is_live() {
                 continue;
             }
+            let task = &self.changes[index].task;
             let key = (task.slot, self.is_dirty(task));
-            let extra = match kept.get(&key).copied() {
-                Some(other) if self.changes[other].task.status.state >= task.status.state => Some(at),
-                other => {
-                    kept.insert(key, at);
-                    other
-                }
+            let Some(&older) = kept.get(&key) else {
+                kept.insert(key, index);
+                continue;
             };
-            if let Some(extra) = extra {
-                self.changes[extra].advance_desired_state(TaskState::Shutdown);
-            }
+
+            // Keep the task that is closer to running. If both are equally far, keep the older one.
+            let surplus = if self.changes[older].task.status.state >= task.status.state {
+                index
+            } else {
+                kept.insert(key, index);
+                older
+            };
+            self.changes[surplus].advance_desired_state(TaskState::Shutdown);
         }
     }
 
-    /// Gives the service's current targets to the tasks of the current spec. Outdated tasks keep theirs,
-    /// because their program may listen on another port.
+    /// Copies the service's targets, the container ports that get its traffic, to the tasks of the current spec.
+    /// Outdated tasks keep their targets, because their program may listen on another port.
     pub(super) fn update_targets(&mut self) {
         let targets = self.service.spec.targets();
         for change in self.changes.iter_mut().filter(|change| change.is_live()) {
@@ -215,7 +215,7 @@ impl ServicePlan {
         }
     }
 
-    /// Gives the tasks that this plan stops the time that the routes allow for open requests.
+    /// Tells each task that this plan stops how long it may take to finish its open requests.
     pub(super) fn set_drain_timeouts(&mut self) {
         for change in self.changes.iter_mut().filter(|change| change.operation == StoreOperation::Update) {
             if !change.task.desired_state.is_wanted() {
@@ -244,6 +244,8 @@ impl ServicePlan {
         match self.service.spec.mode {
             ServiceMode::Global => self.eligible_node_slots(cluster).collect(),
             ServiceMode::GlobalJob => {
+                // A completed task keeps its slot while its node is in the cluster. Otherwise, the job would run there
+                // again after a drain.
                 let on_member = |task: &Task| task.node_id.is_some_and(|node| cluster.tables.nodes.contains(node));
                 let tasks = self.changes.iter().map(|change| &change.task);
                 let done = tasks.filter(|task| task.is_done() && on_member(task)).map(|task| task.slot);
@@ -255,28 +257,31 @@ impl ServicePlan {
                 (0..total_completions).map(Slot::Replica).collect()
             }
             ServiceMode::Replicated { replicas } => {
-                let mut slots = self.live_slots();
-                let replicas = usize::try_from(replicas).unwrap_or(usize::MAX);
-                if let Some(kept) = self.slots_with_oldest_data(cluster, replicas) {
-                    return kept;
-                }
-                if slots.len() > replicas {
-                    return self.slots_to_keep(replicas);
-                }
-                // Add slots until there are `replicas` of them, lowest number first. The candidates
-                // are the slots of ended tasks and the numbers 1 to `replicas`.
-                let ended = self.changes.iter().filter(|change| change.task.desired_state < TaskState::Remove);
-                let mut candidates: BTreeSet<Slot> = ended.map(|change| change.task.slot).collect();
-                candidates.extend((1..).map(Slot::Replica).take(replicas));
-                for slot in candidates {
-                    if slots.len() == replicas {
-                        break;
-                    }
-                    slots.insert(slot);
-                }
-                slots
+                self.replica_slots(cluster, usize::try_from(replicas).unwrap_or(usize::MAX))
             }
         }
+    }
+
+    /// Returns the slots of a replicated service. They need not be numbered 1 to `replicas`: scaling down leaves gaps.
+    fn replica_slots(&self, cluster: &ClusterSnapshot<'_>, replicas: usize) -> BTreeSet<Slot> {
+        if let Some(kept) = self.slots_with_oldest_data(cluster, replicas) {
+            return kept;
+        }
+        let mut slots = self.live_slots();
+        if slots.len() > replicas {
+            return self.slots_to_keep(replicas);
+        }
+
+        // Add slots until there are enough, lowest number first.
+        let mut candidates = self.existing_slots();
+        candidates.extend((1..).map(Slot::Replica).take(replicas));
+        for slot in candidates {
+            if slots.len() == replicas {
+                break;
+            }
+            slots.insert(slot);
+        }
+        slots
     }
 
     /// Returns the slots of a global service: one for each suitable node. A paused or lost node
@@ -287,7 +292,7 @@ impl ServicePlan {
         let files_node = crate::managed_volumes::bind_mounts::files_node(cluster.tables, &task);
         let live = self.live_slots();
         let fits = move |node: &Node| {
-            let takes_tasks = !cluster.is_lost(node.id) && node.spec.availability == skep_model::Availability::Active;
+            let takes_tasks = !cluster.is_lost(node.id) && node.spec.availability == Availability::Active;
             (takes_tasks || live.contains(&Slot::Node(node.id)))
                 && files_node.is_none_or(|id| id == node.id)
                 && !crate::queries::platforms::avoids(cluster.tables, &task, node)
@@ -296,6 +301,13 @@ impl ServicePlan {
         cluster.tables.nodes.iter().filter(move |node| fits(node)).map(|node| Slot::Node(node.id))
     }
 
+    /// Returns the slots that have not been removed, including those whose tasks have all ended.
+    fn existing_slots(&self) -> BTreeSet<Slot> {
+        let tasks = self.changes.iter().map(|change| &change.task);
+        tasks.filter(|task| task.desired_state < TaskState::Remove).map(|task| task.slot).collect()
+    }
+
+    /// Returns the slots with a task that runs or is going to run.
     fn live_slots(&self) -> BTreeSet<Slot> {
         self.changes.iter().filter(|change| change.is_live()).map(|change| change.task.slot).collect()
     }
@@ -305,48 +317,52 @@ impl ServicePlan {
     /// Returns `None` if the service is not scaled down, or its data does not matter.
     fn slots_with_oldest_data(&self, cluster: &ClusterSnapshot<'_>, replicas: usize) -> Option<BTreeSet<Slot>> {
         let spec = &self.service.spec;
-        let tasks =
-            self.changes.iter().map(|change| &change.task).filter(|task| task.desired_state < TaskState::Remove);
-        let slots: BTreeSet<Slot> = tasks.map(|task| task.slot).collect();
-        if slots.len() <= replicas || spec.fresh_volumes {
+        let slots = self.existing_slots();
+        if slots.len() <= replicas || spec.fresh_volumes || mounts::names_in_spec(spec).is_empty() {
             return None;
         }
-        mounts::names_in_spec(spec).first()?;
+
         let catalog = crate::managed_volumes::Catalog::new(cluster.tables);
         let users = catalog.iter().flat_map(|volume| &volume.copies).flat_map(|copy| &copy.users);
         let with_data: BTreeSet<Slot> = users.filter(|user| user.service == spec.name).map(|user| user.slot).collect();
-        (!with_data.is_empty()).then(|| {
-            slots.intersection(&with_data).chain(slots.difference(&with_data)).take(replicas).copied().collect()
-        })
+        if with_data.is_empty() {
+            return None;
+        }
+        let data_first = slots.intersection(&with_data).chain(slots.difference(&with_data));
+        Some(data_first.take(replicas).copied().collect())
     }
 
-    /// Chooses the slots that remain after scaling down. Drops slots without a running task first, then
-    /// those that are not ready, then slots on the nodes with the most tasks, then slots with the highest numbers.
+    /// Chooses the slots that remain after scaling down, by their [`SlotRank`].
     fn slots_to_keep(&self, replicas: usize) -> BTreeSet<Slot> {
-        let mut running: BTreeMap<Slot, Option<NodeId>> = BTreeMap::new();
-        for change in self.changes.iter().filter(|change| change.is_live()) {
-            let node = change.task.node_id.filter(|_| change.task.status.state == TaskState::Running);
-            let entry = running.entry(change.task.slot).or_default();
-            *entry = entry.or(node);
+        // For each live slot, the node on which it runs, if it runs.
+        let mut nodes: BTreeMap<Slot, Option<NodeId>> = BTreeMap::new();
+        let mut ready = BTreeSet::new();
+        for task in self.changes.iter().filter(|change| change.is_live()).map(|change| &change.task) {
+            let node = nodes.entry(task.slot).or_default();
+            if node.is_none() && task.status.state == TaskState::Running {
+                *node = task.node_id;
+            }
+            if task.is_ready() {
+                ready.insert(task.slot);
+            }
         }
-        let mut on_node: BTreeMap<NodeId, u64> = BTreeMap::new();
-        let ready = self.changes.iter().filter(|change| change.is_live() && change.task.is_ready());
-        let ready: BTreeSet<Slot> = ready.map(|change| change.task.slot).collect();
-        let mut ranked: Vec<(bool, bool, u64, Slot)> = Vec::new();
-        for (&slot, node) in &running {
-            let nth = node.map_or(0, |node| {
-                let count = on_node.entry(node).or_default();
+
+        let mut slots_per_node: BTreeMap<NodeId, u64> = BTreeMap::new();
+        let mut ranks = Vec::new();
+        for (slot, node) in nodes {
+            let mut position_on_node = 0;
+            if let Some(node) = node {
+                let count = slots_per_node.entry(node).or_default();
                 *count += 1;
-                *count
-            });
-            ranked.push((node.is_none(), !ready.contains(&slot), nth, slot));
+                position_on_node = *count;
+            }
+            ranks.push(SlotRank { is_down: node.is_none(), is_unready: !ready.contains(&slot), position_on_node, slot });
         }
-        // Keep one slot on each node, then a second one on each node, and so on. This spreads the
-        // remaining slots evenly over the nodes.
-        ranked.sort_unstable();
-        ranked.into_iter().take(replicas).map(|(.., slot)| slot).collect()
+        ranks.sort_unstable();
+        ranks.into_iter().take(replicas).map(|rank| rank.slot).collect()
     }
 
+    /// Marks all tasks outside of the `wanted` slots for removal.
     pub(super) fn remove_surplus_slots(&mut self, wanted: &BTreeSet<Slot>) {
         for change in self.changes.iter_mut().filter(|change| !wanted.contains(&change.task.slot)) {
             change.advance_desired_state(TaskState::Remove);
@@ -425,8 +441,8 @@ impl ServicePlan {
         TaskChange { task: Arc::new(task), operation: StoreOperation::Create }
     }
 
-    /// Returns whether the task has to be replaced because it differs from the service's current
-    /// spec.
+    /// Returns whether a task is outdated (*dirty*, as SwarmKit says): a rolling update must replace it. New placement
+    /// settings only make a task outdated if it has no node yet, or if they exclude its node.
     pub(crate) fn is_dirty(&self, task: &Task) -> bool {
         let is_misplaced = || task.node_id.is_none_or(|node| self.newly_excluded.contains(&node));
         is_dirty(&self.service, task) || (self.has_other_placement(task) && is_misplaced())
@@ -438,12 +454,58 @@ impl ServicePlan {
     }
 }
 
-/// Explains why a task that no other node can run waits for its lost node. Returns `None` if the task
-/// cannot go on when the node returns, or holds a cluster volume that other nodes may need.
+/// The sort key of a slot when a service is scaled down. The lowest ranks stay. Earlier fields weigh more.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SlotRank {
+    /// Whether the slot has no running task.
+    is_down: bool,
+    /// Whether no task of the slot is ready.
+    is_unready: bool,
+    /// 1 for the first slot on its node, 2 for the second, and so on. Each node therefore keeps one slot before any
+    /// node keeps two, which spreads the remaining slots evenly.
+    position_on_node: u64,
+    slot: Slot,
+}
+
+/// Returns whether a task uses a cluster volume whose availability is `drain`.
+fn uses_drained_volume(cluster: &ClusterSnapshot<'_>, task: &Task) -> bool {
+    let mut volumes = task.volumes.iter().filter_map(|attached| cluster.tables.csi_volumes.get(attached.id));
+    volumes.any(|volume| volume.spec.cluster.availability == Availability::Drain)
+}
+
+/// Returns why a task on a lost node is kept instead of replaced, or `None` if its node is not lost or it is replaced.
+///
+/// A task is kept if no other node could run its replacement. It may still be running when its node returns.
+fn reason_to_await_node(
+    cluster: &ClusterSnapshot<'_>,
+    service: &Service,
+    constraints: &[Constraint],
+    task: &Task,
+    wakeup: &mut NextWakeup,
+) -> Option<String> {
+    if !cluster.is_lost(task.node_id?) {
+        return None;
+    }
+    // The slot of a global service belongs to its node.
+    if matches!(task.slot, Slot::Node(_)) {
+        return outage(cluster, service, task);
+    }
+    // The task's data is on the node.
+    if !service.spec.fresh_volumes
+        && let Some(reason) = local_volumes::outage(cluster, task, wakeup)
+    {
+        return Some(reason);
+    }
+    // No other node is suitable. Swarm replaces the task even then, so this only applies under `skep up`.
+    outage(cluster, service, task).filter(|_| task.follows_compose && !has_place(cluster, service, constraints))
+}
+
+/// Returns the message for a task that waits for its lost node. Returns `None` if waiting is useless, because the task
+/// could not continue when the node returns, or harmful, because it holds a cluster volume that other nodes may need.
 fn outage(cluster: &ClusterSnapshot<'_>, service: &Service, task: &Task) -> Option<String> {
     let node = cluster.tables.nodes.get(task.node_id?)?;
     let can_go_on = !service.spec.mode.is_job()
-        && node.spec.availability != skep_model::Availability::Drain
+        && node.spec.availability != Availability::Drain
         && task.status.state == TaskState::Running
         && task.volumes.is_empty()
         && !is_dirty(service, task);
@@ -479,6 +541,7 @@ pub(super) fn is_dirty(service: &Service, task: &Task) -> bool {
     if let Some(job) = service.job_status {
         return task.job_iteration != Some(job.iteration);
     }
+    // A drain or a rebalancing moves a task by marking it as outdated.
     service.moving.contains(&task.id) || has_other_settings(service, task)
 }
 
@@ -492,7 +555,9 @@ fn has_other_settings(service: &Service, task: &Task) -> bool {
     // When a service gets its first ingress port or route, its tasks must be replaced to get an
     // address in the ingress network. With its last one, they must leave that network. Other changes
     // of these do not affect tasks.
-    if task.mesh_ports.is_empty() != service.spec.mesh_ports().next().is_none() {
+    let is_in_ingress = !task.mesh_ports.is_empty();
+    let needs_ingress = service.spec.mesh_ports().next().is_some();
+    if is_in_ingress != needs_ingress {
         return true;
     }
     let wanted = &service.spec.task_template;
@@ -502,8 +567,8 @@ fn has_other_settings(service: &Service, task: &Task) -> bool {
     }
     // Compare the specs without the placement settings and the registry credentials. Changing these
     // needs no new task: the task can stay if it still fits its node, which already has the image.
-    let mut now = (**wanted).clone();
-    now.container.registry_auth = task.spec.container.registry_auth.clone();
-    now.placement = task.spec.placement.clone();
-    *task.spec != now || task.ports != ports
+    let mut comparable = (**wanted).clone();
+    comparable.container.registry_auth = task.spec.container.registry_auth.clone();
+    comparable.placement = task.spec.placement.clone();
+    *task.spec != comparable || task.ports != ports
 }

@@ -1,5 +1,10 @@
-//! Runs the orchestrator against a simulated cluster with services, nodes and workers. The tests
-//! control the time.
+//! Runs the orchestrator against a simulated cluster, the [`World`]. The tests control the time, and how tasks end.
+//!
+//! - `world.settle()` runs the orchestrator and the workers until nothing changes. `world.pass(time)` also lets time
+//!   pass.
+//! - `world.running()` describes the result: `"n1:2 n2:1"` means two running tasks on node 1 and one on node 2.
+//! - `world.outcome` decides what becomes of each running task. By default, it keeps running.
+//! - A *version* of the service is a number that replaces all tasks when it changes, like a new image.
 
 mod generic_resources;
 mod incremental_plans;
@@ -12,6 +17,7 @@ mod updates_without_room;
 mod world;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use skep_model::node::testing;
@@ -20,7 +26,7 @@ use skep_model::service::{EndpointSpec, FailureAction, UpdateConfig, UpdateOrder
 use skep_model::task::{RestartCondition, RestartPolicy};
 use skep_model::units::Nanos;
 use skep_model::{
-    Availability, NodeId, NodeState, ServiceId, ServiceMode, ServiceSpec, Task, TaskId, TaskState, Timestamp,
+    Availability, NodeId, NodeState, ServiceId, ServiceMode, ServiceSpec, Task, TaskId, TaskState,
 };
 use skep_tables::Action;
 
@@ -41,25 +47,55 @@ pub(crate) fn replicated(replicas: u64) -> ServiceSpec {
     ServiceSpec { name: "web".into(), mode: ServiceMode::Replicated { replicas }, ..ServiceSpec::default() }
 }
 
+fn global() -> ServiceSpec {
+    ServiceSpec { mode: ServiceMode::Global, ..replicated(0) }
+}
+
+fn with_restart_policy(mut spec: ServiceSpec, policy: RestartPolicy) -> ServiceSpec {
+    Arc::make_mut(&mut spec.task_template).restart_policy = Some(policy);
+    spec
+}
+
+fn restart_on(condition: RestartCondition) -> RestartPolicy {
+    RestartPolicy { condition, ..RestartPolicy::default() }
+}
+
+/// The version whose tasks fail under [`fail_if_broken`].
+const BROKEN: u64 = 7;
+
+fn fail_if_broken(task: &Task) -> TaskState {
+    if task.spec.force_update == BROKEN { TaskState::Failed } else { TaskState::Running }
+}
+
+/// Returns a replicated service with an image, and with this configuration for its updates.
 pub(super) fn with_update(replicas: u64, config: UpdateConfig) -> ServiceSpec {
     let mut spec = ServiceSpec { update_config: Some(config), ..replicated(replicas) };
-    std::sync::Arc::make_mut(&mut spec.task_template).container.image = "web".into();
+    Arc::make_mut(&mut spec.task_template).container.image = "web".into();
     spec
 }
 
 #[test]
-fn service_is_scaled_and_a_second_plan_changes_nothing() {
+fn replicas_are_spread_and_a_second_plan_changes_nothing() {
     let mut world = World::new(3, replicated(6));
     world.settle();
     assert_eq!(world.running(), "n1:2 n2:2 n3:2");
-    world.change(|service| service.spec.mode = ServiceMode::Replicated { replicas: 3 });
-    world.settle();
-    assert_eq!(world.running(), "n1:1 n2:1 n3:1", "nodes with the most tasks lose theirs first");
+
     let again = plan(&world.tables, world.now, &mut || panic!("no new task is necessary"));
     assert!(again.transaction.is_empty());
+}
+
+#[test]
+fn scaling_down_keeps_the_tasks_spread_and_deletes_the_others() {
+    let mut world = World::new(3, replicated(6));
+    world.settle();
+
+    world.change(|service| service.spec.mode = ServiceMode::Replicated { replicas: 3 });
+    world.settle();
+    assert_eq!(world.running(), "n1:1 n2:1 n3:1");
+
     world.change(|service| service.spec.mode = ServiceMode::Replicated { replicas: 0 });
     world.settle();
-    assert_eq!((world.running().as_str(), world.tables.tasks.len()), ("", 0));
+    assert!(world.tables.tasks.is_empty());
 }
 
 /// Counts instead of measuring the time, which depends on the machine. After an improvement, lower the number.
@@ -77,7 +113,7 @@ fn plan_for_1000_tasks_allocates_at_most_a_fifth_more_than_it_did() {
 
 #[test]
 fn global_service_has_one_task_on_each_available_node() {
-    let mut world = World::new(3, ServiceSpec { mode: ServiceMode::Global, ..replicated(0) });
+    let mut world = World::new(3, global());
     world.settle();
     assert_eq!(world.running(), "n1:1 n2:1 n3:1");
     world.node(2, |node| node.spec.availability = Availability::Drain);
@@ -91,25 +127,28 @@ fn global_service_has_one_task_on_each_available_node() {
 #[test]
 fn global_service_leaves_out_nodes_that_cannot_run_its_image() {
     let platform = |name: &str| skep_model::resources::Platform { os: "linux".into(), architecture: name.into() };
-    let mut spec = ServiceSpec { mode: ServiceMode::Global, ..replicated(0) };
-    std::sync::Arc::make_mut(&mut spec.task_template).placement.platforms = vec![platform("amd64")];
+    let mut spec = global();
+    Arc::make_mut(&mut spec.task_template).placement.platforms = vec![platform("amd64")];
     let mut world = World::new(2, spec);
     world.node(2, |node| node.description.platform = platform("aarch64"));
     world.settle();
-    let live = world.tables.tasks.iter().filter(|task| task.is_runnable()).count();
-    assert_eq!((world.running().as_str(), live), ("n1:1", 1));
+    let live = world.live_tasks().count();
+    assert_eq!(world.running(), "n1:1");
+    assert_eq!(live, 1);
 }
 
 #[test]
 fn global_task_of_a_lost_node_is_kept_while_it_matches_its_service() {
-    let mut world = World::new(2, ServiceSpec { mode: ServiceMode::Global, ..replicated(0) });
+    let mut world = World::new(2, global());
     world.settle();
     world.node(2, |node| node.status.state = NodeState::Down);
     world.pass(Duration::from_secs(600));
-    assert_eq!((world.running().as_str(), world.tables.tasks.len()), ("n1:1 n2:1", 2));
-    world.update(|spec| spec.force_update = 1);
+    assert_eq!(world.running(), "n1:1 n2:1");
+    assert_eq!(world.tables.tasks.len(), 2);
+    world.update_to_version(1);
     world.pass(Duration::from_secs(60));
-    assert_eq!((world.running().as_str(), world.update_state()), ("n1:1", Some(UpdateState::Completed)));
+    assert_eq!(world.running(), "n1:1");
+    assert_eq!(world.update_state(), Some(UpdateState::Completed));
 }
 
 #[test]
@@ -126,65 +165,71 @@ fn tasks_of_a_lost_node_are_replaced_immediately_and_never_run_twice() {
 }
 
 #[test]
-fn ended_task_is_replaced_according_to_the_restart_policy() {
+fn failed_task_is_replaced_after_five_seconds() {
     let mut world = World::new(1, replicated(1));
     world.settle();
-    world.outcome = |_| TaskState::Failed;
-    world.settle();
-    world.outcome = |_| TaskState::Running;
+    world.fail_running_tasks();
+
     world.pass(Duration::from_secs(4));
-    assert_eq!(world.running(), "", "5 seconds have not passed");
+    assert_eq!(world.running(), "");
     world.pass(Duration::from_secs(2));
     assert_eq!(world.running(), "n1:1");
-
-    let mut world = World::new(1, replicated(1));
-    world.change(|service| {
-        std::sync::Arc::make_mut(&mut service.spec.task_template).restart_policy =
-            Some(RestartPolicy { condition: RestartCondition::OnFailure, ..RestartPolicy::default() });
-    });
-    world.settle();
-    world.outcome = |_| TaskState::Complete;
-    world.pass(Duration::from_secs(60));
-    assert_eq!(world.tables.tasks.len(), 1, "a successful task is not restarted");
 }
 
 #[test]
-fn restarts_and_updates_continue_after_the_clock_was_set_back() {
+fn successful_task_is_not_replaced_if_the_policy_is_on_failure() {
+    let mut world = World::new(1, with_restart_policy(replicated(1), restart_on(RestartCondition::OnFailure)));
+    world.settle();
+    world.outcome = |_| TaskState::Complete;
+    world.pass(Duration::from_secs(60));
+    assert_eq!(world.created_tasks(), 1);
+}
+
+#[test]
+fn restart_delay_ends_after_the_clock_was_set_back() {
+    let mut world = World::new(1, replicated(2));
+    world.settle();
+    world.fail_running_tasks();
+
+    world.set_clock_back(Duration::from_secs(3600));
+    world.pass(Duration::from_secs(6));
+    assert_eq!(world.running(), "n1:2");
+}
+
+#[test]
+fn update_continues_after_the_clock_was_set_back() {
     let config = UpdateConfig { parallelism: 1, delay: Nanos::from_secs(10), ..UpdateConfig::ABSENT };
     let mut world = World::new(1, with_update(2, config));
     world.settle();
-    world.outcome = |_| TaskState::Failed;
-    world.settle();
-    world.outcome = |_| TaskState::Running;
-    let hour = 3600 * 1_000_000_000;
-    world.now = Timestamp::from_nanos(world.now.as_nanos() - hour);
+    // These failures will seem to be newer than the update, but must not count against it.
+    world.fail_running_tasks();
+    world.set_clock_back(Duration::from_secs(3600));
     world.pass(Duration::from_secs(6));
-    assert_eq!(world.running(), "n1:2", "failed tasks are replaced");
 
-    world.update(|spec| spec.force_update = 1);
+    world.update_to_version(1);
     world.settle();
-    world.now = Timestamp::from_nanos(world.now.as_nanos() - hour);
+    world.set_clock_back(Duration::from_secs(3600));
     world.pass(Duration::from_secs(30));
     assert_eq!(world.update_state(), Some(UpdateState::Completed));
 }
 
 #[test]
-fn restarts_slow_down_and_respect_max_attempts() {
+fn restarts_slow_down_while_a_task_keeps_failing() {
     let mut world = World::new(1, replicated(1));
     world.outcome = |_| TaskState::Failed;
     world.pass(Duration::from_secs(600));
-    let tried = world.next_task - 1;
+    let tried = world.created_tasks();
     assert!((8..=40).contains(&tried), "without growing delays, there would be 120 tasks: {tried}");
     assert!(world.tables.tasks.len() <= 6, "history is bounded: {}", world.tables.tasks.len());
+}
 
-    let mut world = World::new(1, replicated(1));
-    world.change(|service| {
-        std::sync::Arc::make_mut(&mut service.spec.task_template).restart_policy =
-            Some(RestartPolicy { max_attempts: Some(2), ..RestartPolicy::default() });
-    });
+#[test]
+fn restarts_end_after_max_attempts() {
+    let policy = RestartPolicy { max_attempts: Some(2), ..RestartPolicy::default() };
+    let mut world = World::new(1, with_restart_policy(replicated(1), policy));
     world.outcome = |_| TaskState::Failed;
     world.pass(Duration::from_secs(600));
-    assert_eq!(world.next_task - 1, 3, "the first run and two restarts");
+    assert_eq!(world.created_tasks(), 3, "the first run and two restarts");
 }
 
 #[test]
@@ -192,22 +237,22 @@ fn update_replaces_tasks_in_batches_and_completes() {
     let config = UpdateConfig { parallelism: 2, delay: Nanos::from_secs(10), ..UpdateConfig::ABSENT };
     let mut world = World::new(3, with_update(6, config));
     world.settle();
-    world.update(|spec| spec.force_update = 1);
-    let renewed = |world: &World| {
-        world.tables.tasks.iter().filter(|task| task.is_runnable() && task.spec.force_update == 1).count()
-    };
+    world.update_to_version(1);
+
     world.settle();
-    assert_eq!(renewed(&world), 2);
+    assert_eq!(world.count_version(1), 2);
     world.pass(Duration::from_secs(11));
-    assert_eq!(renewed(&world), 4);
+    assert_eq!(world.count_version(1), 4);
     world.pass(Duration::from_secs(30));
-    assert_eq!((renewed(&world), world.update_state()), (6, Some(UpdateState::Completed)));
+    assert_eq!((world.count_version(1), world.update_state()), (6, Some(UpdateState::Completed)));
 }
 
 #[test]
 fn slot_with_two_tasks_keeps_one() {
     for order in [UpdateOrder::StartFirst, UpdateOrder::StopFirst] {
-        for (case, wanted, second, desired, status) in [
+        // The slot has a running task of version 0, and gets a second task. Columns: how that can happen, the version
+        // of the service, the version and the state of the second task, and the state of the update.
+        for (case, service_version, task_version, task_state, update_state) in [
             ("a leader created the task twice", 0, 0, TaskState::Running, UpdateState::Completed),
             ("a rollback made a prepared task current again", 1, 1, TaskState::Ready, UpdateState::Updating),
             ("two updates followed each other, and the last one paused", 2, 1, TaskState::Running, UpdateState::Paused),
@@ -216,14 +261,15 @@ fn slot_with_two_tasks_keeps_one() {
             world.settle();
             let mut task = world.tables.tasks.iter().next().unwrap().as_ref().clone();
             task.id = TaskId::random();
-            std::sync::Arc::make_mut(&mut task.spec).force_update = second;
-            (task.desired_state, task.status.state) = (desired, desired);
+            Arc::make_mut(&mut task.spec).force_update = task_version;
+            task.desired_state = task_state;
+            task.status.state = task_state;
             world.write(vec![Action::Create(task.into())]);
-            world.update(|spec| spec.force_update = wanted);
-            world.change(|service| service.update_status.as_mut().unwrap().state = status);
+            world.update_to_version(service_version);
+            world.change(|service| service.update_status.as_mut().unwrap().state = update_state);
 
             world.pass(Duration::from_secs(60));
-            let left = world.tables.tasks.iter().filter(|task| task.is_runnable());
+            let left = world.live_tasks();
             let left: Vec<_> = left.map(|task| (task.spec.force_update, task.status.state)).collect();
             assert!(matches!(left[..], [(_, TaskState::Running)]), "{order:?}, {case}: {left:?}");
         }
@@ -235,7 +281,9 @@ fn start_first_keeps_the_old_task_until_the_new_one_runs() {
     let config = UpdateConfig { order: UpdateOrder::StartFirst, ..UpdateConfig::ABSENT };
     let mut world = World::new(2, with_update(2, config));
     world.settle();
-    world.update(|spec| spec.force_update = 1);
+    world.update_to_version(1);
+
+    // Count the running tasks after each single step. `settle` would hide a short gap.
     let mut least = usize::MAX;
     for _ in 0..40 {
         let Plan { transaction, .. } = plan(&world.tables, world.now, &mut TaskId::random);
@@ -243,7 +291,7 @@ fn start_first_keeps_the_old_task_until_the_new_one_runs() {
             world.write(transaction.actions);
         }
         world.work();
-        let running = world.tables.tasks.iter().filter(|t| t.status.state == TaskState::Running).count();
+        let running = world.tables.tasks.iter().filter(|task| task.status.state == TaskState::Running).count();
         least = least.min(running);
         world.now = world.now.plus(Duration::from_millis(500));
     }
@@ -258,12 +306,16 @@ fn update_that_waits_for_a_port_of_the_old_task_continues_as_stop_first() {
     let endpoint_spec = Some(EndpointSpec { ports: vec![port], ..EndpointSpec::default() });
     let mut world = World::new(2, ServiceSpec { endpoint_spec, ..with_update(2, config) });
     world.settle();
-    world.update(|spec| spec.force_update = 1);
+    world.update_to_version(1);
     world.pass(Duration::from_secs(60));
-    assert_eq!((world.running().as_str(), world.update_state()), ("n1:1 n2:1", Some(UpdateState::Updating)));
+    assert_eq!(world.running(), "n1:1 n2:1");
+    assert_eq!(world.update_state(), Some(UpdateState::Updating));
+
+    // Each node has an old task on the port, so start-first can never finish. The user switches the order.
     world.change(|service| service.spec.update_config.as_mut().unwrap().order = UpdateOrder::StopFirst);
     world.pass(Duration::from_secs(60));
-    assert_eq!((world.running().as_str(), world.update_state()), ("n1:1 n2:1", Some(UpdateState::Completed)));
+    assert_eq!(world.running(), "n1:1 n2:1");
+    assert_eq!(world.update_state(), Some(UpdateState::Completed));
 }
 
 #[test]
@@ -271,19 +323,25 @@ fn replica_without_a_node_does_not_block_the_update_of_others() {
     for order in [UpdateOrder::StopFirst, UpdateOrder::StartFirst] {
         for state in [NodeState::Down, NodeState::Ready] {
             let mut spec = with_update(3, UpdateConfig { order, ..UpdateConfig::ABSENT });
-            std::sync::Arc::make_mut(&mut spec.task_template).placement.max_replicas = 1;
+            Arc::make_mut(&mut spec.task_template).placement.max_replicas = 1;
             let mut world = World::new(3, spec);
             world.settle();
+
+            // Each node may have one replica, so the replica of node 3 finds no other node.
             world.node(3, |node| (node.status.state, node.spec.availability) = (state, Availability::Drain));
             world.pass(Duration::from_secs(60));
             assert_eq!(world.running(), "n1:1 n2:1");
-            world.update(|spec| spec.force_update = 1);
+
+            // The update replaces the other two replicas, and then waits.
+            world.update_to_version(1);
             world.pass(Duration::from_secs(60));
             let old =
-                world.tables.tasks.iter().filter(|task| task.is_runnable() && task.spec.force_update == 0).count();
+                world.count_version(0);
             assert_eq!((old, world.update_state()), (0, Some(UpdateState::Updating)), "{order:?} {state:?}");
             let message = &world.service().update_status.as_ref().unwrap().message;
             assert!(message.starts_with("update waits: no suitable node"), "{message}");
+
+            // It completes when node 3 is back.
             world
                 .node(3, |node| (node.status.state, node.spec.availability) = (NodeState::Ready, Availability::Active));
             world.pass(Duration::from_secs(60));
@@ -297,11 +355,11 @@ fn repeated_update_to_a_failing_version_stops_no_further_tasks() {
     let config = UpdateConfig { delay: Nanos::from_secs(10), ..UpdateConfig::ABSENT };
     let mut world = World::new(3, with_update(3, config));
     world.settle();
-    world.outcome = |task| if task.spec.force_update == 7 { TaskState::Failed } else { TaskState::Running };
+    world.outcome = fail_if_broken;
     for _ in 0..4 {
-        world.update(|spec| spec.force_update = 7);
+        world.update_to_version(BROKEN);
         world.pass(Duration::from_secs(60));
-        let good = world.tables.tasks.iter().filter(|task| task.is_runnable() && task.spec.force_update == 0).count();
+        let good = world.count_version(0);
         assert_eq!((good, world.update_state()), (2, Some(UpdateState::Paused)));
     }
 }
@@ -309,16 +367,14 @@ fn repeated_update_to_a_failing_version_stops_no_further_tasks() {
 #[test]
 fn tasks_that_complete_are_updated_without_failures() {
     for order in [UpdateOrder::StopFirst, UpdateOrder::StartFirst] {
-        let mut spec = with_update(2, UpdateConfig { order, ..UpdateConfig::ABSENT });
-        std::sync::Arc::make_mut(&mut spec.task_template).restart_policy =
-            Some(RestartPolicy { condition: RestartCondition::OnFailure, ..RestartPolicy::default() });
-        let mut world = World::new(2, spec);
+        let spec = with_update(2, UpdateConfig { order, ..UpdateConfig::ABSENT });
+        let mut world = World::new(2, with_restart_policy(spec, restart_on(RestartCondition::OnFailure)));
         world.settle();
         world.outcome = |_| TaskState::Complete;
-        world.update(|spec| spec.force_update = 1);
+        world.update_to_version(1);
         world.pass(Duration::from_secs(60));
         let complete =
-            |task: &&std::sync::Arc<Task>| task.spec.force_update == 1 && task.status.state == TaskState::Complete;
+            |task: &&Arc<Task>| task.spec.force_update == 1 && task.status.state == TaskState::Complete;
         let complete = world.tables.tasks.iter().filter(complete).count();
         assert_eq!((complete, world.running().as_str(), world.update_state()), (2, "", Some(UpdateState::Completed)));
     }
@@ -350,13 +406,13 @@ fn failing_update_pauses_continues_or_rolls_back() {
         let config = UpdateConfig { failure_action: action, ..UpdateConfig::ABSENT };
         let mut world = World::new(2, with_update(3, config));
         world.settle();
-        world.outcome = |task| if task.spec.force_update == 7 { TaskState::Failed } else { TaskState::Running };
-        world.update(|spec| spec.force_update = 7);
+        world.outcome = fail_if_broken;
+        world.update_to_version(BROKEN);
         world.pass(Duration::from_secs(60));
         assert_eq!(world.update_state(), Some(want), "{action:?}");
         if action == FailureAction::Rollback {
             assert_eq!(world.service().spec.task_template.force_update, 0);
-            let running = world.tables.tasks.iter().filter(|task| task.is_runnable()).count();
+            let running = world.live_tasks().count();
             assert_eq!(running, 3);
         }
     }
@@ -370,21 +426,24 @@ fn rollback_restores_a_port_unless_another_service_uses_it() {
     };
     // Publish the ports in host mode, because the simulated cluster has no ingress network.
     let at = |number| published(number, PublishMode::Host);
+    // A failing update changes the port from 8001 to 8002. Meanwhile, another service may take 8001.
     for (taken, want) in [(false, 8001), (true, 8002)] {
         let config = UpdateConfig { failure_action: FailureAction::Rollback, ..UpdateConfig::ABSENT };
         let mut world = World::new(2, with_update(2, config));
         world.change(|service| service.spec.endpoint_spec = Some(at(8001)));
         world.settle();
-        world.outcome = |task| if task.spec.force_update == 7 { TaskState::Failed } else { TaskState::Running };
-        world.update(|spec| spec.force_update = 7);
+        world.outcome = fail_if_broken;
+        world.update_to_version(BROKEN);
         world.change(|service| {
             service.spec.endpoint_spec = Some(at(8002));
             service.endpoint.ports = at(8002).ports;
         });
         if taken {
             let mut other = world.service().clone();
-            (other.id, other.spec, other.previous_spec) = (ServiceId::from_u128(2), replicated(0), None);
-            (other.spec.name, other.update_status) = ("other".into(), None);
+            other.id = ServiceId::from_u128(2);
+            other.spec = ServiceSpec { name: "other".into(), ..replicated(0) };
+            other.previous_spec = None;
+            other.update_status = None;
             other.endpoint.ports = published(8001, PublishMode::Ingress).ports;
             world.write(vec![Action::Create(other.into())]);
         }
@@ -415,20 +474,19 @@ fn task_history_is_limited_by_the_cluster_setting() {
     assert!(world.tables.tasks.len() <= 2, "{}", world.tables.tasks.len());
 }
 
-/// Returns how many tasks of a job are running, done and failed.
-fn job_counts(world: &World) -> (usize, usize, usize) {
-    let count = |counts: &dyn Fn(&Task) -> bool| world.tables.tasks.iter().filter(|task| counts(task)).count();
-    (
-        count(&|task| task.is_runnable() && task.status.state == TaskState::Running),
-        count(&Task::is_done),
-        count(&|task| task.status.state == TaskState::Failed),
-    )
+/// Counts the tasks of a job: `"2 running, 1 done, 0 failed"`.
+fn job_counts(world: &World) -> String {
+    let running = world.live_tasks().filter(|task| task.status.state == TaskState::Running).count();
+    let done = world.tables.tasks.iter().filter(|task| task.is_done()).count();
+    let failed = world.tables.tasks.iter().filter(|task| task.status.state == TaskState::Failed).count();
+    format!("{running} running, {done} done, {failed} failed")
 }
 
 fn job(max_concurrent: u64, total_completions: u64) -> ServiceSpec {
     ServiceSpec { mode: ServiceMode::ReplicatedJob { max_concurrent, total_completions }, ..replicated(0) }
 }
 
+/// Ends one live task in this state.
 fn end_one(world: &mut World, state: TaskState) {
     let task = world.tables.tasks.iter().find(|task| task.is_runnable()).unwrap();
     let mut task = (**task).clone();
@@ -442,16 +500,16 @@ fn end_one(world: &mut World, state: TaskState) {
 fn job_runs_with_limited_concurrency_until_enough_tasks_succeed() {
     let mut world = World::new(2, job(2, 5));
     world.settle();
-    assert_eq!(job_counts(&world), (2, 0, 0));
+    assert_eq!(job_counts(&world), "2 running, 0 done, 0 failed");
     end_one(&mut world, TaskState::Complete);
-    assert_eq!(job_counts(&world), (2, 1, 0));
+    assert_eq!(job_counts(&world), "2 running, 1 done, 0 failed");
     end_one(&mut world, TaskState::Failed);
-    assert_eq!(job_counts(&world), (1, 1, 1), "a failed task is replaced after the delay, and its slot stays reserved");
+    assert_eq!(job_counts(&world), "1 running, 1 done, 1 failed", "a failed task is replaced after the delay, and its slot stays reserved");
     world.pass(Duration::from_secs(6));
-    assert_eq!(job_counts(&world), (2, 1, 1));
+    assert_eq!(job_counts(&world), "2 running, 1 done, 1 failed");
     world.outcome = |_| TaskState::Complete;
     world.pass(Duration::from_secs(60));
-    assert_eq!(job_counts(&world), (0, 5, 1));
+    assert_eq!(job_counts(&world), "0 running, 5 done, 1 failed");
     let again = plan(&world.tables, world.now, &mut || panic!("no new task is necessary"));
     assert!(again.transaction.is_empty());
     let slots: std::collections::BTreeSet<_> =
@@ -464,27 +522,25 @@ fn update_starts_a_new_run_of_a_job_after_the_old_tasks_ended() {
     let mut world = World::new(1, job(1, 2));
     world.settle();
     end_one(&mut world, TaskState::Complete);
-    assert_eq!(job_counts(&world), (1, 1, 0));
+    assert_eq!(job_counts(&world), "1 running, 1 done, 0 failed");
     let now = world.now;
     world.change(|service| service.job_status = service.job_status.map(|status| status.next(now)));
     world.settle();
     let iterations: Vec<_> = world.tables.tasks.iter().map(|task| task.job_iteration).collect();
-    assert_eq!((job_counts(&world), iterations), ((1, 0, 0), vec![Some(1)]), "the tasks of the first run are removed");
+    assert_eq!(iterations, [Some(1)], "the tasks of the first run are removed");
+    assert_eq!(job_counts(&world), "1 running, 0 done, 0 failed");
     world.outcome = |_| TaskState::Complete;
     world.settle();
-    assert_eq!(job_counts(&world), (0, 2, 0));
+    assert_eq!(job_counts(&world), "0 running, 2 done, 0 failed");
 }
 
 #[test]
 fn job_without_restarts_stays_incomplete_after_a_failure() {
-    let mut spec = job(3, 3);
-    std::sync::Arc::make_mut(&mut spec.task_template).restart_policy =
-        Some(RestartPolicy { condition: RestartCondition::None, ..RestartPolicy::default() });
-    let mut world = World::new(1, spec);
+    let mut world = World::new(1, with_restart_policy(job(3, 3), restart_on(RestartCondition::None)));
     world.outcome =
         |task| if task.slot == skep_model::task::Slot::Replica(2) { TaskState::Failed } else { TaskState::Complete };
     world.pass(Duration::from_secs(60));
-    assert_eq!(job_counts(&world), (0, 2, 1));
+    assert_eq!(job_counts(&world), "0 running, 2 done, 1 failed");
 }
 
 #[test]
@@ -492,34 +548,34 @@ fn global_job_runs_once_on_each_node_including_new_ones() {
     let mut world = World::new(2, ServiceSpec { mode: ServiceMode::GlobalJob, ..replicated(0) });
     world.outcome = |_| TaskState::Complete;
     world.settle();
-    assert_eq!(job_counts(&world), (0, 2, 0));
+    assert_eq!(job_counts(&world), "0 running, 2 done, 0 failed");
     world.write(vec![Action::Create(testing::node(3).into())]);
     world.node(1, |node| node.spec.availability = Availability::Drain);
     world.settle();
-    assert_eq!(job_counts(&world), (0, 3, 0), "completed tasks remain when their node is drained");
+    assert_eq!(job_counts(&world), "0 running, 3 done, 0 failed", "completed tasks remain when their node is drained");
     world.node(1, |node| node.spec.availability = Availability::Active);
     world.settle();
-    assert_eq!((job_counts(&world), world.tables.tasks.len()), ((0, 3, 0), 3), "completed tasks do not run again");
+    assert_eq!(job_counts(&world), "0 running, 3 done, 0 failed");
+    assert_eq!(world.created_tasks(), 3, "completed tasks do not run again");
 }
 
 #[test]
 fn scaling_during_an_update_stops_no_further_tasks() {
-    for (state, renewed) in [(UpdateState::Updating, 2), (UpdateState::Paused, 1)] {
+    for state in [UpdateState::Updating, UpdateState::Paused] {
         let config = UpdateConfig { parallelism: 1, delay: Nanos::from_secs(20), ..UpdateConfig::ABSENT };
         let mut world = World::new(3, with_update(6, config));
         world.settle();
-        world.update(|spec| spec.force_update = 1);
+        world.update_to_version(1);
         world.settle();
+        assert_eq!((world.count_version(0), world.count_version(1)), (5, 1));
+
+        // The seventh replica gets the new version, and the five old tasks stay.
         world.change(|service| {
             service.update_status.as_mut().unwrap().state = state;
             service.spec.mode = ServiceMode::Replicated { replicas: 7 };
         });
         world.settle();
-        let count = |new| {
-            let tasks = world.tables.tasks.iter().filter(|task| task.is_runnable());
-            tasks.filter(|task| (task.spec.force_update == 1) == new).count()
-        };
-        assert_eq!((count(true), count(false)), (renewed.max(2), 5), "{state:?}");
+        assert_eq!((world.count_version(0), world.count_version(1)), (5, 2), "{state:?}");
         assert_eq!(world.update_state(), Some(state));
     }
 }
@@ -529,7 +585,7 @@ fn tasks_that_end_before_the_update_continues_count_as_failed() {
     let config = UpdateConfig { delay: Nanos::from_secs(60), ..UpdateConfig::ABSENT };
     let mut world = World::new(2, with_update(3, config));
     world.settle();
-    world.update(|spec| spec.force_update = 1);
+    world.update_to_version(1);
     world.pass(Duration::from_secs(20));
     world.outcome = |task| if task.spec.force_update == 1 { TaskState::Failed } else { TaskState::Running };
     world.pass(Duration::from_secs(20));
@@ -542,13 +598,14 @@ fn tasks_that_end_before_the_update_continues_count_as_failed() {
 
 #[test]
 fn paused_node_keeps_its_global_task_and_gets_no_new_one() {
-    let mut world = World::new(3, ServiceSpec { mode: ServiceMode::Global, ..replicated(0) });
+    let mut world = World::new(3, global());
     world.settle();
     world.node(2, |node| node.spec.availability = Availability::Pause);
-    world.update(|spec| spec.force_update = 1);
+    world.update_to_version(1);
     world.pass(Duration::from_secs(60));
+    // The version on each node.
     let versions = |world: &World| {
-        let live = world.tables.tasks.iter().filter(|task| task.is_runnable());
+        let live = world.live_tasks();
         live.map(|task| (task.slot, task.spec.force_update))
             .collect::<BTreeMap<_, _>>()
             .into_values()
@@ -579,11 +636,11 @@ fn updates_keep_tasks_spread_over_the_nodes() {
         (UpdateOrder::StartFirst, 1),
     ] {
         let mut spec = with_update(2, UpdateConfig { order, ..UpdateConfig::ABSENT });
-        std::sync::Arc::make_mut(&mut spec.task_template).placement.max_replicas = max_replicas;
+        Arc::make_mut(&mut spec.task_template).placement.max_replicas = max_replicas;
         let mut world = World::new(2, spec);
         world.settle();
         for version in 1..6 {
-            world.update(|spec| spec.force_update = version);
+            world.update_to_version(version);
             world.pass(Duration::from_secs(60));
             assert_eq!(world.update_state(), Some(UpdateState::Completed), "{order:?}, {max_replicas}");
             assert_eq!(world.running(), "n1:1 n2:1", "{order:?}, {max_replicas}, update {version}");
@@ -596,6 +653,7 @@ fn node_that_returns_in_time_keeps_its_tasks() {
     let mut world = World::new(2, replicated(4));
     world.settle();
     let before: Vec<_> = world.tables.tasks.iter().map(|task| task.id).collect();
+    // The node keeps its tasks for 10 s. It is down for 4 s, and then for 12 s.
     for (away, is_kept) in [(4, true), (12, false)] {
         let now = world.now;
         world.node(2, |node| {
@@ -605,43 +663,50 @@ fn node_that_returns_in_time_keeps_its_tasks() {
         world.pass(Duration::from_secs(away));
         world.node(2, |node| node.status.state = NodeState::Ready);
         world.pass(Duration::from_secs(1));
-        let live = world.tables.tasks.iter().filter(|task| task.is_runnable()).map(|task| task.id);
+        let live = world.live_tasks().map(|task| task.id);
         assert_eq!(live.eq(before.iter().copied()), is_kept, "after {away} s");
     }
 }
 
+/// Returns a cluster whose only task has failed so often that its restart delay is at the maximum. Its next task runs.
+fn after_many_failures() -> World {
+    let mut world = World::new(1, replicated(1));
+    world.outcome = |_| TaskState::Failed;
+    world.pass(Duration::from_secs(600));
+    world.outcome = |_| TaskState::Running;
+    world
+}
+
 #[test]
-fn long_run_or_node_outage_resets_the_restart_delay() {
-    for absence in [false, true] {
-        let mut world = World::new(1, replicated(1));
-        world.outcome = |_| TaskState::Failed;
-        world.pass(Duration::from_secs(600));
-        world.outcome = |_| TaskState::Running;
-        if absence {
-            let now = world.now;
-            world.node(1, |node| node.status.since = now);
-        } else {
-            world.pass(Duration::from_secs(300));
-            world.outcome = |_| TaskState::Failed;
-            world.settle();
-            world.outcome = |_| TaskState::Running;
-        }
-        world.pass(Duration::from_secs(6));
-        assert_eq!(world.running(), "n1:1", "absence: {absence}");
-    }
+fn long_run_resets_the_restart_delay() {
+    let mut world = after_many_failures();
+    world.pass(Duration::from_secs(300));
+    world.fail_running_tasks();
+    world.pass(Duration::from_secs(6));
+    assert_eq!(world.running(), "n1:1");
+}
+
+#[test]
+fn outage_of_the_node_resets_the_restart_delay() {
+    let mut world = after_many_failures();
+    // The node has just come back.
+    let now = world.now;
+    world.node(1, |node| node.status.since = now);
+    world.pass(Duration::from_secs(6));
+    assert_eq!(world.running(), "n1:1");
 }
 
 #[test]
 fn job_that_has_completed_does_not_run_again_if_the_clock_was_set_back() {
-    let mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 };
-    let mut world = World::new(1, ServiceSpec { mode, ..replicated(1) });
+    let mut world = World::new(1, job(1, 1));
     world.settle();
     let mut stopped = Task::clone(world.tables.tasks.iter().next().unwrap());
     stopped.desired_state = TaskState::Shutdown;
     stopped.status.state = TaskState::Shutdown;
     world.write(vec![Action::Update(stopped.into())]);
 
-    world.now = Timestamp::from_nanos(world.now.as_nanos() - 600_000_000_000);
+    // The replacement completes, but has an earlier time than the task that was stopped.
+    world.set_clock_back(Duration::from_secs(600));
     world.outcome = |_| TaskState::Complete;
     for _ in 0..3 {
         world.now = world.now.plus(Duration::from_secs(20));
@@ -653,21 +718,22 @@ fn job_that_has_completed_does_not_run_again_if_the_clock_was_set_back() {
 #[test]
 fn task_of_skep_up_stays_on_its_lost_node_until_another_node_may_run_it() {
     let mut spec = replicated(1);
-    std::sync::Arc::make_mut(&mut spec.task_template).placement.constraints = vec!["node.labels.web==yes".into()];
+    Arc::make_mut(&mut spec.task_template).placement.constraints = vec!["node.labels.web==yes".into()];
     let label = |node: &mut skep_model::Node| drop(node.spec.labels.insert("web".into(), "yes".into()));
     let mut world = World::new(2, spec);
     world.on_start = |task| task.follows_compose = true;
     world.node(1, label);
     world.settle();
     let runnable = |world: &World| {
-        Vec::from_iter(world.tables.tasks.iter().filter(|task| task.is_runnable()).map(|task| (task.id, task.node_id)))
+        Vec::from_iter(world.live_tasks().map(|task| (task.id, task.node_id)))
     };
     let before = runnable(&world);
 
     let now = world.now;
     world.node(1, |node| (node.status.state, node.status.since) = (NodeState::Down, now));
     world.pass(Duration::from_secs(60));
-    assert_eq!(runnable(&world), before);
+    assert_eq!(runnable(&world), before, "node 2 lacks the label");
+
     world.node(2, label);
     world.pass(Duration::from_secs(60));
     assert!(matches!(runnable(&world)[..], [(_, Some(node))] if node == NodeId::from_u128(2)));

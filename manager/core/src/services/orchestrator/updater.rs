@@ -3,52 +3,28 @@
 //!
 //! The progress of an update is derived from the tasks themselves. A new leader can therefore
 //! continue it.
+//!
+//! A *move*, for a drain or a rebalancing, is an update that replaces only the tasks in `Service::moving`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
-use skep_model::container::{Mount, MountKind};
-use skep_model::port::PortConfig;
-use skep_model::resources::Resources;
 use skep_model::service::{FailureAction, UpdateConfig, UpdateObstacle, UpdateOrder, UpdateState, UpdateStatus};
-use skep_model::task::{RestartCondition, Slot};
+use skep_model::task::Slot;
 use skep_model::{Service, ServiceSpec, Task, TaskState, Timestamp};
 use skep_tables::Transaction;
 
 use super::readiness::has_health_check;
-use super::restart::{assign_global_task, may_restart};
+use super::restart::assign_global_task;
 use super::room::Room;
 use super::service_plan::ServicePlan;
 use super::standbys::{self, ReadyCount};
+use super::update_progress::{Update, UpdateProgress, awaits_preparation, waits_for_node};
 use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator, update_config};
 use crate::access::confinement;
-use crate::managed_volumes::mounts::uses_local_volumes;
 use crate::outcome::ControlError;
-use crate::services::listening::{Novelty, PortNeed, START_TIME, closed_port, closed_route_port};
+use crate::services::listening::closed_route_port;
 use crate::services::previous_version;
-
-/// The progress of an update.
-#[derive(Default)]
-struct UpdateProgress {
-    /// Slots that the update still has to replace, because all their live tasks have an older spec.
-    /// Slots without a running task come first.
-    dirty: Vec<Slot>,
-    /// Slots whose old task must now be stopped, because the new task has already exited or failed.
-    /// Exception: if the new task of a start-first update fails while the old one runs, the slot is
-    /// in `still_on_old_task` instead.
-    to_stop: Vec<Slot>,
-    /// Slots whose new task has failed before the old one was stopped. The old task keeps running.
-    still_on_old_task: Vec<Slot>,
-    /// Number of slots that are being updated right now: their new task is still starting, or has
-    /// run for less than the delay between batches.
-    in_flight: usize,
-    /// The time until which the update watches its new tasks for failures. `None` if no task is
-    /// being watched.
-    monitored_until: Option<Timestamp>,
-    failures: usize,
-    slots: usize,
-}
 
 /// Continues the update of a service: replaces as many tasks as its configuration currently allows.
 pub(super) fn advance(
@@ -60,6 +36,8 @@ pub(super) fn advance(
 ) {
     standbys::observe(plan, cluster, wakeup);
     finish_start_first(plan);
+
+    // Find out whether an update is running, or must begin.
     let state = plan.service.update_status.as_ref().map(|status| status.state);
     match state {
         Some(UpdateState::Paused | UpdateState::RollbackPaused) => return,
@@ -74,26 +52,35 @@ pub(super) fn advance(
         }
     }
     standbys::count_before_update(plan, cluster);
+
+    // Pause or roll back if too many new tasks have failed.
     let started_at = plan.service.update_status.as_ref().map_or(cluster.now, |status| status.started_at);
     let rolling_back = state == Some(UpdateState::RollbackStarted);
     let config = update_config::effective(cluster, &plan.service, rolling_back);
-    let progress = measure_progress(plan, cluster, &config, started_at, wakeup);
+    let progress = Update { plan, cluster, config: &config, started_at }.measure_progress(wakeup);
     if too_many_failures(&progress, &config) && handle_failure(plan, cluster, &config, rolling_back) {
         return;
     }
+
+    // Continue in the slots in which the update has begun.
     stop_live(plan, &progress.to_stop.iter().copied().collect());
     replace_by_prepared_tasks(plan, room, config.order);
     if config.stop_first_if_full && config.order == UpdateOrder::StartFirst {
         make_room(plan, room);
     }
+
+    // End the update if no slot is left. `ready` only exists for a service with a readiness check.
     let ready = ReadyCount::new(plan, cluster, progress.slots, wakeup);
     if progress.dirty.is_empty() && progress.in_flight == 0 {
-        // Without enough ready tasks the update is not over, unless it has failed.
-        if ready.is_none_or(|ready| ready.missing == 0) || !progress.still_on_old_task.is_empty() {
+        let has_enough_ready_tasks = ready.is_none_or(|ready| ready.missing == 0);
+        let has_failed = !progress.still_on_old_task.is_empty();
+        if has_enough_ready_tasks || has_failed {
             finish(plan, cluster, &progress, rolling_back, wakeup);
         }
         return;
     }
+
+    // Begin in as many further slots as the parallelism allows.
     let (dirty, in_flight) = match ready {
         Some(ready) => ready.next_slots(plan, &progress.dirty, progress.in_flight),
         None => (progress.dirty, progress.in_flight),
@@ -155,174 +142,6 @@ pub(super) fn start(service: &mut Service, now: Timestamp, state: UpdateState, m
     });
 }
 
-fn monitor(config: &UpdateConfig) -> Duration {
-    config.monitor.unwrap_or(UpdateConfig::MONITOR_DEFAULT).duration()
-}
-
-fn measure_progress(
-    plan: &ServicePlan,
-    cluster: &ClusterSnapshot<'_>,
-    config: &UpdateConfig,
-    started_at: Timestamp,
-    wakeup: &mut NextWakeup,
-) -> UpdateProgress {
-    let mut slots: BTreeMap<Slot, Vec<&Task>> = BTreeMap::new();
-    let counts =
-        |change: &&TaskChange| change.task.desired_state < TaskState::Remove && !cluster.is_paused(change.task.slot);
-    for change in plan.changes.iter().filter(counts) {
-        slots.entry(change.task.slot).or_default().push(&change.task);
-    }
-    // If the delay between batches is longer than the monitoring period, a new task that ends
-    // during the delay also counts as failed.
-    let failure_window = monitor(config).max(config.delay.duration());
-    let runs = |task: &&&Task| task.status.state == TaskState::Running;
-    let policy = plan.service.spec.task_template.restart_policy.as_ref();
-    let may_complete = policy.is_some_and(|policy| policy.condition != RestartCondition::Any);
-    let mut running_dirty = Vec::new();
-    let mut progress = UpdateProgress { slots: slots.len(), ..UpdateProgress::default() };
-    let mut failed: BTreeSet<Slot> = BTreeSet::new();
-    // With fewer suitable nodes than slots, some slots always wait for a node. They must not block
-    // the update, so count two kinds of slots:
-    //
-    // - `displaced`: the update stopped the slot's task, and the new task has no node.
-    // - `revived`: the slot had no running task for the update to stop, and its new task runs.
-    //
-    // A revived slot makes up for a displaced one, because the number of running tasks stays the
-    // same. So only the difference, `displaced` minus `revived`, counts as being updated and uses
-    // up the update's parallelism.
-    let mut revived = 0;
-    let mut displaced = 0_usize;
-    let was_stopped_by_update = |tasks: &[&Task]| {
-        tasks.iter().any(|task| {
-            let is_lost = task.node_id.is_none_or(|node| cluster.is_lost(node));
-            plan.is_dirty(task) && task.running_since.is_some() && task.meta.updated_at >= started_at && !is_lost
-        })
-    };
-    for (slot, tasks) in slots {
-        let live = tasks.iter().filter(|task| task.is_runnable());
-        let (old, new): (Vec<&&Task>, Vec<&&Task>) = live.partition(|task| plan.is_dirty(task));
-        let is_from_update = |task: &&Task| !plan.is_dirty(task) && task.meta.created_at >= started_at;
-        let is_complete = |task: &Task| may_complete && task.status.state == TaskState::Complete;
-        // A task from the future is older than the update: the clock was set back since.
-        let (own, future): (Vec<&&Task>, Vec<_>) = tasks.iter().partition(|task| task.meta.created_at <= cluster.now);
-        future.iter().for_each(|task| wakeup.request(task.meta.created_at));
-        let has_failed = own.iter().any(|it| is_from_update(it) && !is_complete(it) && has_failed(it, failure_window));
-        let has_completed = tasks.iter().any(|task| is_from_update(task) && is_complete(task));
-        if has_failed {
-            failed.insert(slot);
-        }
-        match (old.is_empty(), new.iter().rev().find(|task| is_from_update(task))) {
-            (false, None) if new.is_empty() && has_completed => progress.to_stop.push(slot),
-            (false, None) if new.is_empty() && has_failed => match config.order {
-                UpdateOrder::StartFirst if old.iter().any(runs) => progress.still_on_old_task.push(slot),
-                UpdateOrder::StopFirst if old.iter().any(|task| awaits_preparation(plan, task)) => {
-                    progress.still_on_old_task.push(slot)
-                }
-                // The restart policy will replace the failed new task. The update goes on without
-                // waiting for that replacement.
-                UpdateOrder::StartFirst | UpdateOrder::StopFirst => progress.to_stop.push(slot),
-            },
-            (false, None) if new.is_empty() && old.iter().any(runs) => running_dirty.push(slot),
-            (false, None) if new.is_empty() => progress.dirty.push(slot),
-            // An earlier update to the same spec has created the new task.
-            (false, None) => progress.in_flight += 1,
-            (_, Some(_)) if has_failed => {}
-            (_, Some(newest)) => match newest.running_since {
-                None if waits_for_node(newest) && old.is_empty() => {
-                    displaced += usize::from(was_stopped_by_update(&tasks))
-                }
-                None => progress.in_flight += 1,
-                // The old task serves until the new one is ready.
-                Some(_) if !old.is_empty() => progress.in_flight += 1,
-                Some(since) => {
-                    revived += usize::from(!was_stopped_by_update(&tasks));
-                    let delay = config.delay.duration().max(start_time_after_move(plan, newest, cluster.now));
-                    if let Some(settled) = cluster.now.end_of_wait(since, delay) {
-                        progress.in_flight += 1;
-                        wakeup.request(settled);
-                    }
-                    progress.monitored_until =
-                        progress.monitored_until.max(cluster.now.end_of_wait(since, monitor(config)));
-                }
-            },
-            // The slot has no live task of an older spec, and none that this update created. It may
-            // have a task of the current spec from before this update began, for example from an
-            // earlier update to the same spec. Count the slot as being updated while that task
-            // starts or restarts.
-            (true, None) if !new.iter().any(runs) => {
-                let newest = tasks.iter().rev().find(|task| !plan.is_dirty(task));
-                progress.in_flight +=
-                    usize::from(newest.is_some_and(|task| is_restarting(plan, cluster, task, &tasks, wakeup)));
-            }
-            (true, None) => {}
-        }
-    }
-    let blocked = if running_dirty.is_empty() { 0 } else { count_blocked_slots(plan) };
-    progress.in_flight += displaced.saturating_sub(revived).max(blocked);
-    progress.dirty.append(&mut running_dirty);
-    progress.failures = failed.len();
-    progress
-}
-
-/// Returns how long a move waits for a running task that does not listen on the ports of the task before it.
-fn start_time_after_move(plan: &ServicePlan, task: &Task, now: Timestamp) -> Duration {
-    if plan.service.moving.is_empty() {
-        return Duration::ZERO;
-    }
-    let closed = closed_port(&plan.service.spec, None, task, Novelty::Data, now);
-    if closed.is_some_and(|closed| closed.need == PortNeed::Required) { START_TIME } else { Duration::ZERO }
-}
-
-/// Returns the number of slots whose only live task waits for a node, for a reason that would keep
-/// every other new task of the service waiting too.
-///
-/// Stopping more tasks cannot help these slots. They therefore use up the update's parallelism, even
-/// if it was an earlier update that stopped their old task.
-fn count_blocked_slots(plan: &ServicePlan) -> usize {
-    let live = plan.changes.iter().filter(|change| change.is_live()).map(|change| &*change.task);
-    let (old, new): (Vec<&Task>, Vec<&Task>) = live.partition(|task| plan.is_dirty(task));
-    let with_old_task: BTreeSet<Slot> = old.iter().map(|task| task.slot).collect();
-    let is_blocked = |task: &Task| waits_for_node(task) && !may_wait_alone(task);
-    new.iter().filter(|task| is_blocked(task) && !with_old_task.contains(&task.slot)).count()
-}
-
-/// Returns whether a task may find no node although other tasks of the same spec do: it competes
-/// with them for room on the nodes, or it needs a particular node.
-fn may_wait_alone(task: &Task) -> bool {
-    let spec = &task.spec;
-    let competes =
-        spec.resources.reserved() != Resources::default() || spec.placement.max_replicas != 0 || !task.ports.is_empty();
-    let uses_cluster_volumes = spec.container.mounts.iter().any(|mount| mount.kind == MountKind::Cluster);
-    competes || uses_cluster_volumes || uses_local_volumes(task) || matches!(task.slot, Slot::Node(_))
-}
-
-/// Returns whether no node is suitable for the task at the moment.
-fn waits_for_node(task: &Task) -> bool {
-    task.status.state == TaskState::Pending && !task.status.error.is_empty()
-}
-
-/// Returns whether a task of the current spec is still starting, or has ended and will be replaced.
-fn is_restarting(
-    plan: &ServicePlan,
-    cluster: &ClusterSnapshot<'_>,
-    task: &Task,
-    history: &[&Task],
-    wakeup: &mut NextWakeup,
-) -> bool {
-    let state = task.status.state;
-    match state.is_terminal() {
-        true => may_restart(plan, cluster, task, history.iter().copied(), wakeup),
-        false => state < TaskState::Running && !waits_for_node(task),
-    }
-}
-
-/// Returns whether a task ended too early: before it reached RUNNING, or at most `monitor` after
-/// that. The states FAILED, REJECTED and COMPLETE all count as ended.
-fn has_failed(task: &Task, monitor: Duration) -> bool {
-    let ended = matches!(task.status.state, TaskState::Failed | TaskState::Rejected | TaskState::Complete);
-    ended && task.running_since.is_none_or(|since| task.status.timestamp.since(since) <= monitor)
-}
-
 fn too_many_failures(progress: &UpdateProgress, config: &UpdateConfig) -> bool {
     #[expect(clippy::cast_precision_loss, reason = "a ratio of small counts")]
     let ratio = progress.failures as f32 / progress.slots.max(1) as f32;
@@ -337,7 +156,7 @@ fn handle_failure(
     rolling_back: bool,
 ) -> bool {
     let reason = "too many tasks failed";
-    // The spec has not changed, so there is nothing to roll back or to resume.
+    // A move does not change the spec, so there is nothing to roll back or to resume.
     if !plan.service.moving.is_empty() {
         let message = format!("move stopped: {reason}");
         set_status_with(plan, cluster, UpdateState::Completed, &message, Some(UpdateObstacle::FailedMoves));
@@ -424,31 +243,26 @@ fn finish(
         wakeup.request(until);
         return;
     }
-    let still_on_old_task = progress.still_on_old_task.len();
-    // A move is only responsible for its own tasks, and those have been replaced.
-    let awaits_all_slots = still_on_old_task == 0 && plan.service.moving.is_empty();
-    if let Some((reason, obstacle)) = waiting_reason(plan, cluster).filter(|_| awaits_all_slots) {
-        let (state, name) =
-            if rolling_back { (UpdateState::RollbackStarted, "rollback") } else { (UpdateState::Updating, "update") };
-        return set_status_with(plan, cluster, state, &format!("{name} waits: {reason}"), obstacle);
+    // A move only answers for its own tasks, so it does not wait for other slots.
+    if !plan.service.moving.is_empty() {
+        return set_status(plan, cluster, UpdateState::Completed, "move completed");
     }
-    let (state, message) = match (rolling_back, still_on_old_task) {
-        _ if !plan.service.moving.is_empty() => (UpdateState::Completed, "move completed".to_owned()),
-        (false, 0) => (UpdateState::Completed, "update completed".to_owned()),
-        (true, 0) => (UpdateState::RollbackCompleted, "rollback completed".to_owned()),
-        (_, still_on_old_task) => {
-            let (state, name) =
-                if rolling_back { (UpdateState::RollbackPaused, "rollback") } else { (UpdateState::Paused, "update") };
-            let slots = progress.slots;
-            (
-                state,
-                format!(
-                    "{name} paused: {still_on_old_task} of {slots} new tasks failed, and the old ones keep running"
-                ),
-            )
-        }
+
+    let (name, running, paused, completed) = if rolling_back {
+        ("rollback", UpdateState::RollbackStarted, UpdateState::RollbackPaused, UpdateState::RollbackCompleted)
+    } else {
+        ("update", UpdateState::Updating, UpdateState::Paused, UpdateState::Completed)
     };
-    set_status(plan, cluster, state, &message);
+    let failed = progress.still_on_old_task.len();
+    if failed > 0 {
+        let slots = progress.slots;
+        let message = format!("{name} paused: {failed} of {slots} new tasks failed, and the old ones keep running");
+        set_status(plan, cluster, paused, &message);
+    } else if let Some((reason, obstacle)) = waiting_reason(plan, cluster) {
+        set_status_with(plan, cluster, running, &format!("{name} waits: {reason}"), obstacle);
+    } else {
+        set_status(plan, cluster, completed, &format!("{name} completed"));
+    }
 }
 
 /// Returns why a slot does not run the current spec, although the update has done all that it can.
@@ -502,31 +316,30 @@ fn replace_tasks(
     order: UpdateOrder,
     ids: TaskIdGenerator<'_>,
 ) {
-    // Without a health check, the ports of the old task are the only sign that the new one is ready.
-    let awaits_ports = order == UpdateOrder::StartFirst && !has_health_check(&plan.service.spec);
-    let live = plan.changes.iter().filter(|change| change.is_live() && awaits_ports);
-    let mut listening: BTreeMap<Slot, Vec<u16>> =
-        live.map(|change| (change.task.slot, change.task.status.listening_ports.clone())).collect();
-    let mut to_stop: BTreeSet<Slot> = batch.ready.iter().copied().collect();
-    let desired = match order {
-        // The new task is prepared while the old one stops, or before that if its preparation may fail.
-        UpdateOrder::StopFirst => {
-            for change in
-                plan.changes.iter().filter(|change| change.is_live() && awaits_preparation(plan, &change.task))
-            {
-                to_stop.remove(&change.task.slot);
-            }
-            TaskState::Ready
-        }
-        UpdateOrder::StartFirst => {
-            let runs = |change: &&TaskChange| change.is_live() && change.task.status.state == TaskState::Running;
-            for change in plan.changes.iter().filter(runs) {
-                to_stop.remove(&change.task.slot);
-            }
-            TaskState::Running
-        }
+    let live = || plan.changes.iter().filter(|change| change.is_live()).map(|change| &*change.task);
+
+    // Without a health check, a new task counts as started when it listens on the ports of the old task.
+    let mut listening: BTreeMap<Slot, Vec<u16>> = BTreeMap::new();
+    if order == UpdateOrder::StartFirst && !has_health_check(&plan.service.spec) {
+        listening.extend(live().map(|task| (task.slot, task.status.listening_ports.clone())));
+    }
+
+    // Stop the old tasks now, except those that must serve until their replacement is further along.
+    let keeps_running = |old: &Task| match order {
+        UpdateOrder::StopFirst => awaits_preparation(plan, old),
+        UpdateOrder::StartFirst => old.status.state == TaskState::Running,
     };
+    let mut to_stop: BTreeSet<Slot> = batch.ready.iter().copied().collect();
+    for old in live().filter(|old| keeps_running(old)) {
+        to_stop.remove(&old.slot);
+    }
     stop_live(plan, &to_stop);
+
+    // With stop-first, the new task is only prepared. It starts when the old task has ended.
+    let desired = match order {
+        UpdateOrder::StopFirst => TaskState::Ready,
+        UpdateOrder::StartFirst => TaskState::Running,
+    };
     for slot in batch.ready.into_iter().chain(batch.without_room) {
         let mut change = plan.new_task(cluster, slot, desired, ids);
         assign_global_task(&mut change.task, slot);
@@ -535,22 +348,6 @@ fn replace_tasks(
         }
         plan.changes.push(change);
     }
-}
-
-/// Returns whether an old task runs until its node has prepared the replacement. That may turn out to be impossible, because
-/// of an image, the options of a volume, a directory or a port of the host.
-fn awaits_preparation(plan: &ServicePlan, old: &Task) -> bool {
-    let new = &plan.service.spec.task_template;
-    let needs_check = |mount: &Mount| {
-        let has_options = mount.volume_options.as_ref().is_some_and(|options| options.driver_config.is_some());
-        (has_options || mount.kind == MountKind::Bind) && !old.spec.container.mounts.contains(mount)
-    };
-    let is_new_port = |port: &PortConfig| old.ports.iter().all(|other| other.frontend() != port.frontend());
-    let has_other_needs = plan.service.spec.host_ports().any(is_new_port)
-        || !Arc::ptr_eq(&old.spec, new)
-            && (!old.spec.images().eq(new.images()) || new.container.mounts.iter().any(needs_check));
-    // The node to which a task moves may not have the images either.
-    old.status.state == TaskState::Running && (has_other_needs || plan.service.moving.contains(&old.id))
 }
 
 fn stop_live(plan: &mut ServicePlan, slots: &BTreeSet<Slot>) {
@@ -570,30 +367,34 @@ fn stop_live(plan: &mut ServicePlan, slots: &BTreeSet<Slot>) {
 /// - The new task needs the old task's port or memory, and the user then switches the update from
 ///   start-first to stop-first.
 fn replace_by_prepared_tasks(plan: &mut ServicePlan, room: &mut Room<'_>, order: UpdateOrder) {
-    let waits = |change: &TaskChange| {
-        let waits = match order {
+    // The index of the waiting new task in each slot.
+    let mut waiting: BTreeMap<Slot, usize> = BTreeMap::new();
+    for (index, change) in plan.changes.iter().enumerate() {
+        let is_waiting = match order {
             UpdateOrder::StartFirst => change.task.desired_state == TaskState::Ready,
             UpdateOrder::StopFirst => !change.task.is_ready(),
         };
-        waits && change.is_live() && !plan.is_dirty(&change.task)
-    };
-    let changes = plan.changes.iter().enumerate();
-    let waiting: BTreeMap<Slot, usize> =
-        changes.filter(|(_, change)| waits(change)).map(|(at, change)| (change.task.slot, at)).collect();
-    for at in 0..plan.changes.len() {
-        let old = &plan.changes[at];
-        let Some(&new) = waiting.get(&old.task.slot) else { continue };
-        if old.is_live() && plan.is_dirty(&old.task) {
-            let status = &plan.changes[new].task.status;
-            let is_preparing = status.state < TaskState::Ready && status.error.is_empty();
-            let needs_room = old.task.status.state == TaskState::Running
-                && plan.changes[new].task.status.state < TaskState::Assigned;
-            match order {
-                UpdateOrder::StartFirst => plan.changes[new].advance_desired_state(TaskState::Running),
-                UpdateOrder::StopFirst if is_preparing && awaits_preparation(plan, &old.task) => {}
-                UpdateOrder::StopFirst if needs_room && !room.claim_in_place_of(&plan.service, &old.task) => {}
-                UpdateOrder::StopFirst => plan.changes[at].advance_desired_state(TaskState::Shutdown),
-            }
+        if is_waiting && change.is_live() && !plan.is_dirty(&change.task) {
+            waiting.insert(change.task.slot, index);
+        }
+    }
+
+    for old_index in 0..plan.changes.len() {
+        let old = &plan.changes[old_index];
+        let Some(&new_index) = waiting.get(&old.task.slot) else { continue };
+        if !old.is_live() || !plan.is_dirty(&old.task) {
+            continue;
+        }
+        let new = &plan.changes[new_index].task.status;
+        let is_preparing = new.state < TaskState::Ready && new.error.is_empty();
+        let needs_room = old.task.status.state == TaskState::Running && new.state < TaskState::Assigned;
+        match order {
+            UpdateOrder::StartFirst => plan.changes[new_index].advance_desired_state(TaskState::Running),
+            // The preparation may still fail.
+            UpdateOrder::StopFirst if is_preparing && awaits_preparation(plan, &old.task) => {}
+            // The new task would find no node even after the old one has stopped.
+            UpdateOrder::StopFirst if needs_room && !room.claim_in_place_of(&plan.service, &old.task) => {}
+            UpdateOrder::StopFirst => plan.changes[old_index].advance_desired_state(TaskState::Shutdown),
         }
     }
 }
@@ -615,18 +416,21 @@ fn finish_start_first(plan: &mut ServicePlan) {
     let runs = |change: &&TaskChange| change.is_live() && change.task.status.state == TaskState::Running;
     let current = plan.changes.iter().filter(runs).filter(|change| !plan.is_dirty(&change.task));
     let renewed: BTreeMap<Slot, &Task> = current.map(|change| (change.task.slot, &*change.task)).collect();
-    let is_old = |change: &TaskChange| {
-        // Visitors stay with the old task until the new one can answer them.
-        let serves_routes = |new: &Task| {
-            !new.is_ready() || closed_route_port(new).is_none() || closed_route_port(&change.task).is_some()
-        };
-        let is_replaced = renewed
-            .get(&change.task.slot)
-            .is_some_and(|new| serves_routes(new) && standbys::can_replace(plan, new, &change.task));
-        change.is_live() && is_replaced && plan.is_dirty(&change.task)
-    };
-    let old: Vec<bool> = plan.changes.iter().map(is_old).collect();
-    for (change, _) in plan.changes.iter_mut().zip(old).filter(|(_, old)| *old) {
-        change.advance_desired_state(TaskState::Shutdown);
+
+    let mut replaced = Vec::new();
+    for (index, change) in plan.changes.iter().enumerate() {
+        let old = &change.task;
+        let Some(new) = renewed.get(&old.slot) else { continue };
+        if !change.is_live() || !plan.is_dirty(old) {
+            continue;
+        }
+        // Visitors stay with the old task while it listens on the port of a route, and the new task does not yet.
+        let would_break_route = new.is_ready() && closed_route_port(new).is_some() && closed_route_port(old).is_none();
+        if !would_break_route && standbys::can_replace(plan, new, old) {
+            replaced.push(index);
+        }
+    }
+    for index in replaced {
+        plan.changes[index].advance_desired_state(TaskState::Shutdown);
     }
 }

@@ -29,7 +29,7 @@ struct CountedTask {
 }
 
 impl CountedTask {
-    /// The requirements of a task do not change once it has a node.
+    /// Returns everything that can change about a counted task. Its requirements are fixed once it has a node.
     const fn key(&self) -> (TaskId, NodeId, bool) {
         (self.id, self.node, self.stays)
     }
@@ -43,36 +43,44 @@ impl NodeUsage {
         }
     }
 
-    /// Counts `changes` instead of the tasks that the service had before.
+    /// Replaces the counted tasks of a service with those in `changes`. Only the differences are applied to the view.
     pub(super) fn update_service(&mut self, service: ServiceId, changes: &[TaskChange]) {
         // Only the newest live task of each slot will keep running.
         let live = changes.iter().filter(|change| change.is_live());
         let staying: BTreeMap<Slot, TaskId> = live.map(|change| (change.task.slot, change.task.id)).collect();
         let using = changes.iter().filter(|change| uses_node_resources(change));
-        let mut now = Vec::from_iter(using.filter_map(|TaskChange { task, .. }| {
+        let mut after = Vec::from_iter(using.filter_map(|TaskChange { task, .. }| {
             let stays = staying.get(&task.slot) == Some(&task.id);
             Some(CountedTask { id: task.id, node: task.node_id?, stays, requirements: TaskRequirements::of_task(task) })
         }));
-        now.sort_unstable_by_key(CountedTask::key);
+        after.sort_unstable_by_key(CountedTask::key);
+
         let before = self.counted.remove(&service).unwrap_or_default();
         let lacks = |list: &[CountedTask], task: &CountedTask| {
             list.binary_search_by_key(&task.key(), CountedTask::key).is_err()
         };
-        for task in before.iter().filter(|task| lacks(&now, task)) {
-            let remove = if task.stays { ClusterView::remove_task } else { ClusterView::remove_stopping_task };
-            remove(&mut self.view, task.node, &task.requirements);
+        for task in before.iter().filter(|task| lacks(&after, task)) {
+            if task.stays {
+                self.view.remove_task(task.node, &task.requirements);
+            } else {
+                self.view.remove_stopping_task(task.node, &task.requirements);
+            }
         }
-        for task in now.iter().filter(|task| lacks(&before, task)) {
-            let add = if task.stays { ClusterView::add_task } else { ClusterView::add_stopping_task };
-            add(&mut self.view, task.node, &task.requirements);
+        for task in after.iter().filter(|task| lacks(&before, task)) {
+            if task.stays {
+                self.view.add_task(task.node, &task.requirements);
+            } else {
+                self.view.add_stopping_task(task.node, &task.requirements);
+            }
         }
-        if !now.is_empty() {
-            now.shrink_to_fit();
-            self.counted.insert(service, now);
+        if !after.is_empty() {
+            after.shrink_to_fit();
+            self.counted.insert(service, after);
         }
     }
 
-    /// Takes over the tasks that the scheduler has just added to the view.
+    /// Starts to count the tasks that the scheduler has just placed. The scheduler has added them to the view, so this
+    /// removes them there, and lets [`update_service`](Self::update_service) add them again.
     pub(super) fn adopt_placed(&mut self, service: ServiceId, changes: &[TaskChange]) {
         let counted = self.counted.get(&service).map_or(&[][..], Vec::as_slice);
         let is_new = |change: &&TaskChange| counted.binary_search_by_key(&change.task.id, |task| task.id).is_err();
@@ -80,7 +88,9 @@ impl NodeUsage {
         for task in placed.iter().map(|change| &change.task) {
             // The scheduler has added the task before it got its generic resources.
             let placed = TaskRequirements { assigned: Vec::new(), ..TaskRequirements::of_task(task) };
-            task.node_id.into_iter().for_each(|node| self.view.remove_task(node, &placed));
+            if let Some(node) = task.node_id {
+                self.view.remove_task(node, &placed);
+            }
         }
         if !placed.is_empty() {
             self.update_service(service, changes);

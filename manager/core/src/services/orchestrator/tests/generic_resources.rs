@@ -10,6 +10,7 @@ use skep_tables::Action;
 
 use super::{World, with_update};
 
+/// Parses a list such as `"gpu=a gpu=2"`. `gpu=a` is the GPU with the name `a`, and `gpu=2` means any two GPUs.
 fn resources(text: &str) -> Vec<GenericResource> {
     text.split_whitespace().map(|word| word.parse().unwrap()).collect()
 }
@@ -34,7 +35,8 @@ fn add_service(world: &mut World, spec: ServiceSpec) {
     world.write(vec![Action::Create(service.into())]);
 }
 
-/// Returns the resources of the running tasks, with the number of their service: `1:gpu=a`.
+/// Lets a minute pass, and returns the resources of the running tasks. `"1:gpu=a"` means that a task of service 1 has
+/// GPU `a`.
 fn assigned(world: &mut World) -> String {
     world.pass(Duration::from_secs(60));
     let mut all = Vec::new();
@@ -48,6 +50,7 @@ fn assigned(world: &mut World) -> String {
 
 #[test]
 fn task_gets_the_resource_that_it_names() {
+    // An empty result means that no node has everything that the task reserves.
     for (replicas, reserved, want) in [
         (1, "gpu=b", "1:gpu=b"),
         (1, "gpu=c", "1:gpu=c"),
@@ -62,15 +65,18 @@ fn task_gets_the_resource_that_it_names() {
 }
 
 #[test]
-fn two_tasks_never_get_the_same_name() {
-    let mut together = cluster(reserving(2, "gpu=1"));
-    add_service(&mut together, reserving(1, "gpu=a"));
-    assert_eq!(assigned(&mut together), "1:gpu=b 1:gpu=c 2:gpu=a");
+fn task_that_takes_any_resource_leaves_the_one_that_another_task_names() {
+    let mut world = cluster(reserving(2, "gpu=1"));
+    add_service(&mut world, reserving(1, "gpu=a"));
+    assert_eq!(assigned(&mut world), "1:gpu=b 1:gpu=c 2:gpu=a");
+}
 
-    let mut later = cluster(reserving(2, "gpu=1"));
-    assert_eq!(assigned(&mut later), "1:gpu=a 1:gpu=c");
-    add_service(&mut later, reserving(1, "gpu=a"));
-    assert_eq!(assigned(&mut later), "1:gpu=a 1:gpu=c");
+#[test]
+fn task_waits_if_the_resource_that_it_names_is_taken() {
+    let mut world = cluster(reserving(2, "gpu=1"));
+    assert_eq!(assigned(&mut world), "1:gpu=a 1:gpu=c");
+    add_service(&mut world, reserving(1, "gpu=a"));
+    assert_eq!(assigned(&mut world), "1:gpu=a 1:gpu=c");
 }
 
 #[test]

@@ -17,6 +17,7 @@ use crate::services::orchestrator::rebalance::{describe, moves, plan_automatic, 
 
 const MINUTE: Duration = Duration::from_secs(60);
 
+/// Executes a command, and lets a minute pass.
 fn execute(world: &mut World, command: Command) {
     let (transaction, _) = change(
         &world.tables,
@@ -51,7 +52,8 @@ fn fewest_tasks_move_to_a_new_node() {
     add_node(&mut world, 3);
     assert_eq!(moves(&world.tables).len(), 2);
     execute(&mut world, Command::Rebalance);
-    assert_eq!((world.running().as_str(), world.tables.tasks.len()), ("n1:2 n2:2 n3:2", 8));
+    assert_eq!(world.running(), "n1:2 n2:2 n3:2");
+    assert_eq!(world.created_tasks(), 6 + 2);
     assert!(moves(&world.tables).is_empty() && world.service().moving.is_empty());
 }
 
@@ -63,7 +65,7 @@ fn single_tasks_are_balanced_unless_they_have_volumes() {
     }
     ["a", "b"].into_iter().for_each(|name| create(&mut world, name, Vec::new()));
     add_node(&mut world, 2);
-    assert!(moves(&world.tables).iter().all(|it| it.interrupts));
+    assert!(moves(&world.tables).iter().all(|planned| planned.interrupts));
     assert_eq!(
         staying_services(&world.tables),
         [("with volumes or bind mounts", ["db1", "db2", "db3", "db4"].into())].into()
@@ -101,6 +103,8 @@ fn automatic_moves_wait_for_stable_nodes_and_interrupt_no_service() {
     ["a", "b", "c"].into_iter().for_each(|name| create(&mut world, name, Vec::new()));
     // The service was stopped during an earlier move, and started again.
     world.change(|service| service.moving = [skep_model::TaskId::from_u128(0)].into());
+
+    // Nothing moves until the new node has been up for five minutes.
     add_node(&mut world, 2);
     world.pass(4 * MINUTE);
     assert!(plan_automatic(&world.tables, world.now).is_empty());
@@ -108,6 +112,8 @@ fn automatic_moves_wait_for_stable_nodes_and_interrupt_no_service() {
     assert_eq!(describe(world.tables.services.iter()), None);
     world.write(plan_automatic(&world.tables, world.now).actions);
     assert!(describe(world.tables.services.iter()).is_some_and(|note| note.contains(&world.service().spec.name)));
+
+    // Only replicas of `web` move. `a`, `b` and `c` have one task each, which a move would interrupt.
     world.pass(10 * MINUTE);
     assert_eq!(describe(world.tables.services.iter()), None);
     assert_eq!(world.running(), "n1:5 n2:2");

@@ -49,7 +49,8 @@ fn waiting_tasks(world: &World) -> usize {
     world.tables.tasks.iter().filter(|task| task.is_runnable() && task.status.error.contains("node")).count()
 }
 
-/// Updates the service, waits, and returns the number of nodes with a running task.
+/// Updates the service, and lets a minute pass. Returns the number of nodes with a running task, and the state of the
+/// update.
 fn update(world: &mut World, change: impl FnOnce(&mut TaskSpec)) -> (usize, Option<UpdateState>) {
     world.pass(Duration::from_secs(1));
     world.update(change);
@@ -59,19 +60,20 @@ fn update(world: &mut World, change: impl FnOnce(&mut TaskSpec)) -> (usize, Opti
 
 #[test]
 fn updates_that_find_no_node_stop_no_tasks() {
-    let obstacles: [fn(&mut TaskSpec); 2] = [
+    let blockers: [fn(&mut TaskSpec); 2] = [
         |spec| reserve(spec, memory_of_a_node() + 1),
         |spec| spec.placement.constraints = vec!["node.labels.no == x".into()],
     ];
     for (name, service) in services() {
         // Skip the constraint for a global service: it would remove the tasks instead of waiting.
-        let count = if service.mode == ServiceMode::Global { 1 } else { obstacles.len() };
-        for obstacle in &obstacles[..count] {
+        let count = if service.mode == ServiceMode::Global { 1 } else { blockers.len() };
+        for blocker in &blockers[..count] {
             let mut world = World::new(3, service.clone());
+            // However often the user tries, all three old tasks keep running, and only one new task waits.
             for version in [1, 2, 2, 3] {
                 let result = update(&mut world, |spec| {
                     spec.force_update = version;
-                    obstacle(spec);
+                    blocker(spec);
                 });
                 assert_eq!(result, (3, Some(UpdateState::Updating)), "{name}, version {version}");
                 assert_eq!(waiting_tasks(&world), 1, "{name}, version {version}");
@@ -166,6 +168,7 @@ fn updates_of_two_services_do_not_count_on_the_same_room() {
     world.write(vec![Action::Create(other.clone().into())]);
     world.settle();
 
+    // Both grow from 40 % to 55 % of the node. Only one of them can.
     other.meta = world.tables.services.get(other.id).unwrap().meta;
     reserve(Arc::make_mut(&mut other.spec.task_template), percent(55));
     world.write(vec![Action::Update(other.into())]);

@@ -17,6 +17,7 @@ pub(crate) struct World {
     pub(crate) now: Timestamp,
     index: u64,
     pub(crate) planner: Planner,
+    /// The number in the ID of the last task that was created. It starts at 1, so the first task has the ID 2.
     pub(crate) next_task: u128,
     /// A function that returns the next state of a running task. Tests set it to make tasks fail or
     /// complete.
@@ -28,6 +29,8 @@ pub(crate) struct World {
 const SERVICE: ServiceId = ServiceId::from_u128(1);
 
 impl World {
+    /// Creates a cluster with the nodes `n1`, `n2` and so on, and one service. The service has no tasks until the first
+    /// [`settle`](Self::settle).
     pub(crate) fn new(nodes: u128, spec: ServiceSpec) -> Self {
         let mut world = Self {
             tables: Tables::default(),
@@ -46,6 +49,7 @@ impl World {
         world
     }
 
+    /// Applies a transaction, and asserts that it breaks none of the rules for applications and shared volumes.
     pub(crate) fn write(&mut self, actions: Vec<Action>) {
         self.index += 1;
         let transaction = skep_tables::Transaction { at: self.now, actions };
@@ -78,7 +82,8 @@ impl World {
         panic!("the orchestrator never stops making changes");
     }
 
-    /// Moves each task to its next state. Returns whether anything has changed.
+    /// Acts as the workers: moves each task on a ready node one step towards its desired state. Returns whether a task
+    /// has changed.
     pub(crate) fn work(&mut self) -> bool {
         let mut actions = Vec::new();
         for task in self.tables.tasks.iter() {
@@ -131,6 +136,7 @@ impl World {
         self.tables.services.get(SERVICE).unwrap()
     }
 
+    /// Changes the stored service directly, without starting an update.
     pub(crate) fn change(&mut self, change: impl FnOnce(&mut Service)) {
         let mut service = self.service().clone();
         change(&mut service);
@@ -156,22 +162,53 @@ impl World {
         });
     }
 
+    /// Changes the node with this number.
     pub(crate) fn node(&mut self, number: u128, change: impl FnOnce(&mut skep_model::Node)) {
         let mut node = self.tables.nodes.get(NodeId::from_u128(number)).unwrap().as_ref().clone();
         change(&mut node);
         self.write(vec![Action::Update(node.into())]);
     }
 
-    /// Returns the number of running tasks on each node: `n1:2 n2:1`.
+    /// Returns the number of running tasks on each node. `"n1:2 n2:1"` means two tasks on node 1, one on node 2, and
+    /// none on other nodes. Tasks that are being stopped do not count.
     pub(crate) fn running(&self) -> String {
         let mut counts: BTreeMap<u128, usize> = BTreeMap::new();
-        for task in
-            self.tables.tasks.iter().filter(|task| task.is_runnable() && task.status.state == TaskState::Running)
-        {
+        for task in self.live_tasks().filter(|task| task.status.state == TaskState::Running) {
             *counts.entry(task.node_id.map_or(0, |node| u128::from_be_bytes(node.to_bytes()))).or_default() += 1;
         }
         let texts: Vec<_> = counts.iter().map(|(node, count)| format!("n{node}:{count}")).collect();
         texts.join(" ")
+    }
+
+    /// Returns the tasks that run or are going to run.
+    pub(crate) fn live_tasks(&self) -> impl Iterator<Item = &Task> {
+        self.tables.tasks.iter().map(AsRef::as_ref).filter(|task: &&Task| task.is_runnable())
+    }
+
+    /// Returns the number of tasks that the orchestrator has created, including those that it has deleted again.
+    pub(crate) const fn created_tasks(&self) -> u128 {
+        self.next_task - 1
+    }
+
+    /// Starts an update to a new *version* of the service. A version is a value of `force_update`, which starts at 0.
+    pub(crate) fn update_to_version(&mut self, version: u64) {
+        self.update(|spec| spec.force_update = version);
+    }
+
+    /// Returns the number of live tasks with this version.
+    pub(crate) fn count_version(&self, version: u64) -> usize {
+        self.live_tasks().filter(|task| task.spec.force_update == version).count()
+    }
+
+    /// Makes all running tasks fail once. Their replacements will run.
+    pub(crate) fn fail_running_tasks(&mut self) {
+        self.outcome = |_| TaskState::Failed;
+        self.settle();
+        self.outcome = |_| TaskState::Running;
+    }
+
+    pub(crate) fn set_clock_back(&mut self, by: Duration) {
+        self.now = Timestamp::from_nanos(self.now.as_nanos() - i64::try_from(by.as_nanos()).unwrap());
     }
 
     pub(crate) fn update_state(&self) -> Option<UpdateState> {
