@@ -1,8 +1,4 @@
-//! Simulates several hosts on one machine, for system tests, the demo and the benchmark.
-//!
-//! Each host is a set of namespaces (network, mounts, UTS) with its own cgroup, in which the real
-//! `skep` binary runs. A bridge connects the hosts. Tests can kill, pause, disconnect and restart
-//! them. Dropping a [`TestCluster`] removes all of its hosts.
+#![doc = include_str!("../README.md")]
 
 mod api;
 mod dashboard;

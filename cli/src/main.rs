@@ -1,7 +1,4 @@
-//! The `skep` binary: the command-line client, the daemon, and the daemon's helper processes.
-//!
-//! Without the feature `daemon`, it only contains the client, which must not use APIs that only Linux
-//! has.
+#![doc = include_str!("../README.md")]
 
 mod client;
 mod commands;

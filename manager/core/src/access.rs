@@ -45,7 +45,11 @@ pub enum Rights {
 }
 
 impl Rights {
-    /// Returns the rights of a principal. Fails for a viewer, and for a user who was removed or has expired.
+    /// Returns the rights of a principal.
+    ///
+    /// # Errors
+    ///
+    /// `Forbidden` if the user was removed, has expired, or is a viewer.
     pub fn of(tables: &Tables, principal: Principal, now: Timestamp) -> Result<Self, ControlError> {
         let Principal::User(id) = principal else { return Ok(Self::Admin) };
         let user = tables.users.get(id).filter(|user| !user.spec.has_expired(now));
@@ -176,7 +180,16 @@ pub fn may_see_details(tables: &Tables, user: &User, owner: Owner) -> bool {
     check_change(tables, user, owner, "").is_ok()
 }
 
-/// Returns the reason why a user may not change the objects of an owner, if there is one.
+/// Checks that a user may change the objects of an owner. `subject` names the object in the message: "service web".
+///
+/// # Errors
+///
+/// Never fails for an admin. For other users, returns a message if:
+///
+/// - The user is not a deployer of the owner's application.
+/// - The application is trusted, so only admins may change it.
+/// - The application is a temporary copy whose data is still being prepared, or a preview that was stopped or has not
+///   got its data.
 pub fn check_change(tables: &Tables, user: &User, owner: Owner, subject: &str) -> Result<(), String> {
     let user_name = &user.spec.name;
     if user.spec.role == Role::Admin {
@@ -212,7 +225,12 @@ pub fn check_change(tables: &Tables, user: &User, owner: Owner, subject: &str) -
     Err(format!("only admins may change application {name}, which is trusted: {reason}"))
 }
 
-/// Returns the reason why a user may not run a command in the container of a task, if there is one.
+/// Checks that a user may run a command in the container of a task.
+///
+/// # Errors
+///
+/// Returns a message if [`check_change`] fails for the task's owner, or if the user is no admin and the task started
+/// while its application was trusted.
 pub fn check_exec(tables: &Tables, user: &User, task: &Task) -> Result<(), String> {
     check_change(tables, user, task.owner, &format!("service {}", task.service_name))?;
     if task.is_confined || user.spec.role == Role::Admin {

@@ -412,7 +412,17 @@ impl Command {
     }
 }
 
-/// Returns the transaction for a command, and its outcome.
+/// Checks a command against the cluster state, and returns the transaction that carries it out, and its outcome. Writes
+/// nothing.
+///
+/// # Errors
+///
+/// - `Forbidden` or `NeedsTrust` if the principal may not give the command, or may not make one of its changes.
+/// - `NotFound` if the command names an object that does not exist.
+/// - `Stale` if the object has changed since the client read it.
+/// - `Invalid` or `Unsupported` if a spec or an option is not acceptable.
+/// - `Conflict` if a name is taken, an object is in use, or a running operation has claimed it.
+/// - `TemporarilyInUse` if the object is only used by something that is being removed.
 pub fn change(
     tables: &Tables,
     quorum: &Quorum,

@@ -1,7 +1,7 @@
-//! The decisions of the leader, as functions of the cluster state and the time.
-//!
-//! Nothing here waits, reads the clock or does I/O. A function returns a transaction, which `skep-manager`
-//! writes to the store. The modules are listed from the top: each only uses those in the groups below it.
+#![doc = include_str!("../../README.md")]
+#![warn(clippy::missing_errors_doc)]
+
+// The modules are listed from the top: each only uses those in the groups below it.
 
 // The commands of clients.
 pub mod control;

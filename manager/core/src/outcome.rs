@@ -74,8 +74,12 @@ impl ControlError {
         Self::new(ControlErrorKind::NotFound, format!("{kind} {id} not found"))
     }
 
-    /// Fails if an object's spec has changed since the client read the object at version
-    /// `requested`. Other changes of the object, for example of its status, are ignored.
+    /// Checks that an object's spec is still the one that the client read at version `requested`. Other changes of the
+    /// object, for example of its status, do not matter.
+    ///
+    /// # Errors
+    ///
+    /// `Stale` if the spec has changed since that version, or if the object has never had that version.
     pub fn check_version(kind: &str, requested: u64, meta: &Meta) -> Result<(), Self> {
         if (meta.spec_version..=meta.version).contains(&requested) {
             return Ok(());

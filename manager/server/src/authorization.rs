@@ -64,7 +64,11 @@ pub fn current_key(tables: &Tables, node: NodeId) -> Option<NodeKey> {
     tables.nodes.get(node)?.trust.key
 }
 
-/// Fails with `PermissionDenied` if `current`, the last known key of the peer's node, has replaced the peer's key.
+/// Checks that a peer does not use an old key. `current` is the last known key of the peer's node.
+///
+/// # Errors
+///
+/// `PermissionDenied` if `current` has replaced the peer's key.
 pub fn check_key(peer: &PeerIdentity, current: Option<NodeKey>) -> Result<(), Status> {
     match current {
         Some(current) if current.replaces(peer.key) => Err(Status::permission_denied(format!(

@@ -29,7 +29,11 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// A client of DNS providers and resolvers. The simulation replaces it.
 pub trait Dns: Send + Sync {
-    /// Returns the state of the name afterwards, or a message for users.
+    /// Carries out a request, and returns the records of the name afterwards.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message for users if the provider or the resolver cannot be reached, or refuses the request.
     fn send<'a>(&'a self, request: &'a DnsRequest) -> BoxFuture<'a, Result<DnsReply, String>>;
 }
 

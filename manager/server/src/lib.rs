@@ -1,10 +1,5 @@
-//! The manager of a swarm: stores the cluster state and runs the control plane.
-//!
-//! Every manager replicates the state, answers reads and accepts commands. Only the leader runs the
-//! orchestrator and the scheduler, serves the workers' sessions, and adjusts Raft membership to the
-//! nodes' roles. [`authorization`] decides from a peer's certificate which calls it may make.
-//!
-//! The decisions themselves are in `skep-manager-core`. Managers only handle tasks. Workers turn tasks into containers.
+#![doc = include_str!("../../README.md")]
+#![warn(clippy::missing_errors_doc)]
 
 pub mod alerts;
 pub mod authorization;

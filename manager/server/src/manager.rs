@@ -194,6 +194,11 @@ fn data_key(dir: &Path, lock: Option<&KeyLock>) -> Result<DataKey, ManagerError>
 impl Manager {
     /// Re-encrypts the store's data key in `dir` for autolock: decrypts it with `before` and
     /// encrypts it with `after`. `None` means unencrypted.
+    ///
+    /// # Errors
+    ///
+    /// [`ManagerError::MissingDataKey`] if `dir` has a store but no key. [`ManagerError::Key`] if `before` does not
+    /// decrypt the key, or if its file cannot be read or written.
     pub fn lock_store(dir: &Path, before: Option<&KeyLock>, after: Option<&KeyLock>) -> Result<(), ManagerError> {
         Ok(data_key(dir, before)?.save(&dir.join(DATA_KEY), after)?)
     }
@@ -201,6 +206,17 @@ impl Manager {
     /// Opens the store and accepts connections. Afterwards, call [`bootstrap`](Self::bootstrap) on
     /// the first manager of a swarm, and [`join`](Self::join) on further ones. A restarted manager
     /// needs neither.
+    ///
+    /// # Errors
+    ///
+    /// - [`ManagerError::Dir`] if the directory cannot be created.
+    /// - [`ManagerError::MissingDataKey`] or [`ManagerError::Key`] if the store's key is missing or cannot be
+    ///   decrypted.
+    /// - [`ManagerError::Listen`] if the address is in use or does not belong to this host.
+    /// - [`ManagerError::Store`] if the store cannot be opened, for example because it is damaged.
+    /// - [`ManagerError::MissingState`] if this manager is a member of a cluster, but its store is empty.
+    /// - [`ManagerError::TooOld`] if the cluster needs a newer version of Skep.
+    /// - [`ManagerError::Tls`] if the node's certificate cannot be used.
     pub async fn start(config: ManagerConfig) -> Result<Self, ManagerError> {
         skep_durable_file::create_directory(&config.dir, 0o755)
             .map_err(|cause| ManagerError::Dir(config.dir.clone(), cause))?;
@@ -233,6 +249,10 @@ impl Manager {
     }
 
     /// Starts a manager in a simulation, which provides its disk, its connections and a CA.
+    ///
+    /// # Errors
+    ///
+    /// [`ManagerError::Store`] if the store on `disk` cannot be opened.
     pub async fn simulate(
         config: ManagerConfig,
         key: DataKey,
@@ -316,6 +336,11 @@ impl Manager {
     }
 
     /// Creates a new swarm with this node as its only manager.
+    ///
+    /// # Errors
+    ///
+    /// [`ManagerError::Bootstrap`] if the cluster's address pools have no room for the ingress network, or if
+    /// [`bootstrap_with`](Self::bootstrap_with) fails.
     pub async fn bootstrap(&self, addr: &str, cluster: Cluster, node: Node) -> Result<(), ManagerError> {
         let routed = node.description.routed_subnets.iter().copied().collect();
         let ingress = skep_manager_core::services::network::build_network(
@@ -329,6 +354,11 @@ impl Manager {
 
     /// Creates a new swarm that has these objects, and no ingress network unless it is one of them.
     /// Many objects are written in several log entries, in their order.
+    ///
+    /// # Errors
+    ///
+    /// [`ManagerError::Bootstrap`] if the Raft group cannot be created, if this manager does not become its leader
+    /// within 5 s, or if the store rejects an object. Earlier objects may then be stored already.
     pub async fn bootstrap_with(
         &self,
         addr: &str,
@@ -352,8 +382,13 @@ impl Manager {
     }
 
     /// Adds this manager to the Raft group of a swarm. `via` lists the addresses of existing
-    /// managers to ask, and `addr` is this manager's own control address. Fails after
-    /// `timeout` without progress.
+    /// managers to ask, and `addr` is this manager's own control address.
+    ///
+    /// # Errors
+    ///
+    /// [`ManagerError::Join`] if `via` is empty, or if no manager has accepted this one within `timeout`. The time
+    /// starts again while this manager is still catching up with the log. [`ManagerError::Tls`] if the node's
+    /// certificate cannot be used.
     pub async fn join(&self, via: &[String], addr: &str, timeout: Duration) -> Result<(), ManagerError> {
         let mut deadline = Instant::now() + timeout;
         let mut applied = self.stale_view().index;
@@ -398,6 +433,12 @@ impl Manager {
 
     /// Signs a certificate request of this manager's own node. Unlike a renewal over the network,
     /// this works after the node's certificate has expired. `generation` is that of the key in the request.
+    ///
+    /// # Errors
+    ///
+    /// - `Unavailable` if this manager has no cluster state.
+    /// - `InvalidArgument` if the request cannot be parsed or signed.
+    /// - `Internal` if the cluster's root certificate or its key cannot be loaded.
     pub fn issue_own_certificate(&self, csr_pem: String, generation: u32) -> Result<IssuedCertificate, Status> {
         // Without a valid certificate, this manager cannot reach a quorum. The others still check its role in their own state.
         let tables = self.stale_view();
@@ -409,12 +450,22 @@ impl Manager {
     }
 
     /// Executes a command on the leader, which may be another manager, with the rights of `principal`.
+    ///
+    /// # Errors
+    ///
+    /// - Any error of [`control::change`](skep_manager_core::control::change), if the leader refuses the command.
+    /// - `Unavailable` if there is no leader within 5 s, or if the leader's disk is full.
+    /// - `Unknown` if the leader was lost during the command, and its effect cannot be found. It may still take effect.
     pub async fn execute(&self, principal: Principal, command: Command) -> Result<Outcome, ControlError> {
         self.context.execute(principal, command).await
     }
 
     /// Returns a linearizable view of the cluster state: it contains every change that was
     /// acknowledged before the call.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no leader confirms the state within about 5 s, for example because there is no quorum.
     pub async fn read(&self) -> Result<Arc<Tables>, ReadError> {
         self.context.read().await
     }

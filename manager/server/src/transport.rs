@@ -225,6 +225,10 @@ pub struct CallError(#[source] pub BoxError);
 /// Opens channels to managers. Simulations have their own implementation.
 pub trait Network: Send + Sync + 'static {
     /// Returns a channel to the manager at `addr` (`host:port`). It connects when it is first used.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node's own certificate or key cannot be used.
     fn channel(&self, addr: &str) -> Result<ManagerChannel, TlsError>;
 }
 
@@ -298,6 +302,11 @@ impl Channels {
 
     /// Returns a channel to the manager at `addr` (`host:port`). The channel connects only if the
     /// peer presents a manager's certificate.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node's own certificate or key cannot be used. An unreachable manager only fails the calls on the
+    /// channel.
     pub fn to(&self, addr: &str) -> Result<ManagerChannel, TlsError> {
         let mut open = self.open.lock().expect("no thread panics while holding the lock");
         let certificate = self.tls.peer();
@@ -310,6 +319,10 @@ impl Channels {
     }
 
     /// Opens a dedicated connection to the manager at `addr` for a worker session.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node's own certificate or key cannot be used, or if [`session_connection`] fails.
     pub async fn session(&self, addr: &str) -> io::Result<client::TlsStream<TcpStream>> {
         let config = self.tls.client_config(&[session::ALPN]).map_err(io::Error::other)?;
         session_connection(Arc::new(config), addr).await
@@ -346,6 +359,11 @@ async fn dial<T, F: Future<Output = io::Result<T>>>(connect: impl Fn() -> F) -> 
 }
 
 /// Connects to the manager at `addr` for a worker session, with the TLS settings in `config`.
+///
+/// # Errors
+///
+/// Fails if the connection is refused or times out, or if the TLS handshake fails, for example because the peer is not
+/// a manager of this cluster.
 pub async fn session_connection(config: Arc<ClientConfig>, addr: &str) -> io::Result<client::TlsStream<TcpStream>> {
     connect(addr, config).await
 }

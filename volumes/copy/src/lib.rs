@@ -41,7 +41,7 @@
 //! A container may change the sender's files at any time, and the sender and the receiver may each be hostile. The
 //! crate only assumes that nothing else changes the receiver's directories.
 
-#![warn(clippy::disallowed_methods)]
+#![warn(clippy::disallowed_methods, clippy::missing_errors_doc)]
 
 mod attributes;
 mod block_table;

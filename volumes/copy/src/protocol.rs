@@ -44,7 +44,17 @@ const FLUSH_INTERVAL: Duration = Duration::from_millis(100);
 /// The implementation is responsible for timeouts. It must not time out while either direction is busy: one direction
 /// is often idle for a long time.
 pub trait Channel: Sync {
+    /// Waits for bytes, and returns how many it has stored in `buffer`. Zero means the end of the stream.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection is lost or has stalled.
     fn read(&self, buffer: &mut [u8]) -> io::Result<usize>;
+    /// Sends all of `bytes`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection is lost, has stalled, or was aborted.
     fn write_all(&self, bytes: &[u8]) -> io::Result<()>;
     /// Interrupts the calls that are blocked, and makes later calls return immediately.
     fn abort(&self);

@@ -53,7 +53,12 @@ pub(crate) fn services_from_deployers<'a>(tables: &'a Tables, application: &Appl
     chosen.map(|service| service.spec.name.as_str()).collect()
 }
 
-/// Fails if a transaction changes an owner, or breaks the invariant of this module.
+/// Checks a transaction against the invariant of this module.
+///
+/// # Errors
+///
+/// Returns a message if the transaction changes the owner of an object. Also fails if it leaves a [`reason_for_trust`]
+/// in an application that is confined, or that has a service from a deployer.
 pub fn check(before: &Tables, transaction: &Transaction) -> Result<(), String> {
     for action in &transaction.actions {
         // Tasks are most of all writes, and have the owner of their service.

@@ -34,6 +34,13 @@ pub struct DryRun {
 }
 
 /// Checks a deployment as the leader would, without changing anything.
+///
+/// # Errors
+///
+/// - `Forbidden` if the principal may not deploy this application, or lacks a grant for one of its settings.
+/// - `NeedsTrust` if an application with deployers would become trusted, and no admin has confirmed that.
+/// - Another [`ControlError`] if a spec is invalid, refers to an object that does not exist, or needs a name, port or
+///   route that is taken.
 pub fn dry_run(
     tables: &Tables,
     principal: Principal,
@@ -58,6 +65,14 @@ pub fn dry_run(
 }
 
 /// Checks a rollback as the leader would, and returns the release that it would create, with its risks.
+///
+/// # Errors
+///
+/// - `NotFound` if the application does not exist.
+/// - `Invalid` if it has no release `to`, or, without `to`, no earlier successful release.
+/// - `Forbidden` if the principal may not change the application, or may not use a setting of that release.
+/// - Another [`ControlError`] if the services of that release are no longer possible, for example because a port or
+///   route is now taken.
 pub fn dry_run_rollback(
     tables: &Tables,
     principal: Principal,

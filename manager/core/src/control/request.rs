@@ -38,6 +38,11 @@ impl RequestId {
 /// contain its effect.
 ///
 /// `unknown` is the error of the earlier attempt, and `error` is the error of the retry.
+///
+/// # Errors
+///
+/// If `tables` do not contain the command's effect, returns `error`. If that error is `Stale`, returns `unknown`
+/// instead: the earlier attempt may have succeeded, and another client may have overwritten its change.
 pub fn outcome_after_retry(
     tables: &Tables,
     request: RequestId,

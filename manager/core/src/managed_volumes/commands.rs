@@ -231,6 +231,13 @@ fn home(volume: &ManagedVolume) -> Result<NodeId, ControlError> {
 
 /// Returns the copies that [`VolumeCommand::Promote`] would make current: the chosen one, and those of the other
 /// volumes of its tasks.
+///
+/// # Errors
+///
+/// - The volume does not exist.
+/// - It has no standby or outdated copy, or none with the ID `id`.
+/// - Its current copy is on a node that is up, and `force` is not set.
+/// - A volume has several current copies, and it is unclear which of them would be replaced.
 pub fn promoted_copies<'a>(
     tables: &'a Tables,
     name: &str,
@@ -283,7 +290,13 @@ fn working_copy<'a>(tables: &Tables, volume: &'a ManagedVolume) -> Option<&'a Vo
 }
 
 /// Returns the copies that [`VolumeCommand::PromoteStandbyCopies`] would make current, in groups that belong together.
-/// Without `force`, it skips the volumes that work, and fails if all of them do.
+/// Without `force`, skips the volumes whose current copy is on a node that is up.
+///
+/// # Errors
+///
+/// - A volume does not exist, or needs a standby copy and has none.
+/// - All volumes were skipped.
+/// - A volume has several current copies, and it is unclear which of them would be replaced.
 pub fn promoted_standby_copies<'a>(
     tables: &'a Tables,
     volumes: &[String],
@@ -327,6 +340,12 @@ impl<'a> RecoveredCopy<'a> {
 
 /// Returns the copies that [`VolumeCommand::Recover`] would make current. `id` is the start of a [`TrashId`], or
 /// empty. Without `volumes`, all copies with that ID are recovered.
+///
+/// # Errors
+///
+/// - `volumes` and `id` select nothing in the trash, or are ambiguous.
+/// - They select a former standby or outdated copy of a volume that works, and `force` is not set.
+/// - A volume has several current copies, and it is unclear which of them would be replaced.
 pub fn recovered_copies<'a>(
     tables: &'a Tables,
     volumes: &[String],
@@ -491,6 +510,13 @@ fn restored(backup: &Backup) -> RestoredVolume {
 }
 
 /// Returns the backups that a restore would read. With `only`, a volume is restored without the others of its set.
+///
+/// # Errors
+///
+/// - `NotFound` if the volume or a named backup does not exist, or if the scope has no backups.
+/// - `Invalid` if an ID matches no backup of the volume or several, or if two backups are of the same copy.
+/// - `Invalid` if one task writes to several volumes, and their backups are not from the same moment.
+/// - Another [`ControlError`] if the name for a new volume is invalid or taken.
 pub fn restored_backups<'a>(
     tables: &'a Tables,
     scope: &RestoreScope,

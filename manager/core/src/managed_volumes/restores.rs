@@ -16,7 +16,13 @@ use crate::outcome::ControlError;
 /// A disk is nearly full if less than a tenth of it is free, and less than this.
 const FREE_BYTES_MIN: i64 = 5 << 30;
 
-/// Returns the warnings about backups that show different moments, data that changes its node, and disks that get full.
+/// Returns the warnings for a restore: if its backups are from different times, if data comes back on another node, or
+/// if a disk would get full.
+///
+/// # Errors
+///
+/// Fails if [`restored_backups`] fails for the scope. If the scope is a copy, fails if that copy does not exist or is
+/// not on `node`, or if the new name is invalid or taken.
 pub fn restore_warnings(
     tables: &Tables,
     scope: &RestoreScope,

@@ -28,7 +28,12 @@ pub(crate) fn update_settings(
 /// Returns the other node that runs a build which the manager `own` has received, or `None` if `own` runs it.
 ///
 /// An application and its previews always get the same one of the available nodes, which therefore has their cache
-/// (rendezvous hashing). Fails if an admin has chosen nodes, and none of them is available.
+/// (rendezvous hashing).
+///
+/// # Errors
+///
+/// Returns a message if an admin has chosen nodes for builds, and each of them is removed, down, drained, about to
+/// reboot, or has another CPU architecture than `own`.
 pub fn choose_node<'a>(tables: &'a Tables, own: NodeId, application: &str) -> Result<Option<&'a Arc<Node>>, String> {
     let Some(chosen) = tables.cluster().map(|cluster| &cluster.builds.nodes).filter(|nodes| !nodes.is_empty()) else {
         return Ok(None);

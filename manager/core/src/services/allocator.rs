@@ -134,6 +134,11 @@ impl<'a> AddressAllocator<'a> {
     }
 
     /// Allocates the given address of `network`.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message if the address is in use, is outside of the network's subnet, or is the subnet's first or last
+    /// address.
     pub fn allocate_exact(&mut self, network: &Network, address: Ipv4Addr) -> Result<Ipv4Addr, String> {
         let name = &network.spec.name;
         let subnet = network.subnet;

@@ -61,8 +61,13 @@ pub(crate) fn create(
     Ok(Outcome::Created(id.to_string()))
 }
 
-/// Returns a new network whose subnets do not overlap those of the existing networks, `others`, nor if
-/// possible the subnets to which nodes have routes, `routed`.
+/// Returns a new network whose subnets do not overlap those of the existing networks, `others`. If possible, it also
+/// avoids `routed`, the subnets to which nodes have routes.
+///
+/// # Errors
+///
+/// Fails if a requested subnet overlaps another network, if the address pools have no free subnet, or if the subnet has
+/// no free address for a gateway.
 pub fn build_network(
     others: &[&Network],
     routed: &BTreeSet<Subnet>,

@@ -120,6 +120,11 @@ impl AcmeClient {
 }
 
 /// Checks that this host can read the directory of a CA. Creates no account.
+///
+/// # Errors
+///
+/// Fails if the root certificates in `settings` are invalid, if the CA does not answer, or if its answer is not an ACME
+/// directory.
 pub async fn check_authority(settings: &AcmeSettings) -> Result<(), AcmeError> {
     Transport::new(&settings.ca_pem).await?.read_directory(settings.directory_url()).await
 }

@@ -21,7 +21,12 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest wait for a challenge to reach the zone's servers. The order then gets another turn.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Checks a credential without changing anything. Returns the provider's zones, if it can list them, and those of `hosts`.
+/// Checks the credential for a DNS provider without changing anything. Returns the zones that the provider lists, and
+/// the zones of `hosts`.
+///
+/// # Errors
+///
+/// Returns a message if the settings are invalid, or if the provider cannot be reached or refuses the credential.
 pub async fn check(provider: &DnsProvider, hosts: &[&str]) -> Result<BTreeSet<String>, String> {
     let checked = async {
         let provider = Provider::new(config(provider))?;

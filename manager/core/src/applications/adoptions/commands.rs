@@ -48,6 +48,13 @@ fn require_none_running(tables: &Tables, name: &str) -> Result<(), ControlError>
 }
 
 /// Checks an adoption as the leader would, without changing anything.
+///
+/// # Errors
+///
+/// - The application is already being adopted, or already has services.
+/// - A node with Docker's containers does not exist or is down, or another adoption has the same containers.
+/// - A volume or bind mount cannot be taken over on the node that has its files.
+/// - The deployment would be refused: see [`dry_run`](crate::applications::dry_run()).
 pub fn preview(tables: &Tables, request: &AdoptionRequest, now: Timestamp) -> Result<AdoptionPreview, ControlError> {
     add_copies(&mut Draft::new(tables, now), &with_files_nodes(request))
 }

@@ -24,7 +24,17 @@ pub struct RebootPreview {
     pub warnings: Vec<String>,
 }
 
-/// Returns the effects of a series, or the reason why the leader would refuse it.
+/// Returns what rebooting these nodes one after the other would interrupt. Changes nothing.
+///
+/// # Errors
+///
+/// Fails if the leader would refuse the reboots:
+///
+/// - Other reboots are running.
+/// - The list of nodes is empty, too long or has duplicates, the command is too long, or the timeout is negative.
+/// - One of the nodes does not exist or is down.
+/// - Too many managers are down to keep the quorum during a reboot.
+/// - `force` is not set, and another node is down, or the node is one of only one or two managers.
 pub fn preview(
     tables: &Tables,
     quorum: &Quorum,
