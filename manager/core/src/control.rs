@@ -421,7 +421,8 @@ impl Command {
 /// - `NotFound` if the command names an object that does not exist.
 /// - `Stale` if the object has changed since the client read it.
 /// - `Invalid` or `Unsupported` if a spec or an option is not acceptable.
-/// - `Conflict` if a name is taken, an object is in use, or a running operation has claimed it.
+/// - `Conflict` if a name is taken, or an object is in use.
+/// - `Unavailable` if the command starts an operation that needs something that a running operation has claimed.
 /// - `TemporarilyInUse` if the object is only used by something that is being removed.
 pub fn change(
     tables: &Tables,

@@ -240,8 +240,13 @@ impl ManagerContext {
                 "node {id} does not have the manager role: promote it first"
             )));
         }
-        let is_recorded =
-            self.store.view().nodes.get(id).and_then(|node| node.raft.as_ref()).is_some_and(|member| member.raft_id == raft_id);
+        let is_recorded = self
+            .store
+            .view()
+            .nodes
+            .get(id)
+            .and_then(|node| node.raft.as_ref())
+            .is_some_and(|member| member.raft_id == raft_id);
         if is_recorded && self.store.voters().contains(&raft_id) {
             // The node is a voter already, and only wanted to report its address. `follow_addresses` stores that.
             return Ok(());

@@ -48,8 +48,8 @@ use skep_model::{
 use skep_pki::{IssuerInfo, PeerIdentity};
 use skep_raft_store::{Key, ProposeError, Store, Tables, Transaction, UpdateError};
 use skep_rpc::grpc::{
-    Heartbeat, HeartbeatPeriod, Hello, LeaseGrant, ManagerMessage, Managers, NetworkObjectsApplied, Ping, Pong, Trust, Welcome, Withdrawn,
-    WorkerMessage, manager_message, worker_message,
+    Heartbeat, HeartbeatPeriod, Hello, LeaseGrant, ManagerMessage, Managers, NetworkObjectsApplied, Ping, Pong, Trust,
+    Welcome, Withdrawn, WorkerMessage, manager_message, worker_message,
 };
 use skep_rpc::session;
 use tokio::time::Instant;
@@ -641,7 +641,8 @@ impl Dispatcher {
         if applied.digests.is_empty() || version != Some(ClusterVersion::LATEST) {
             return Ok(());
         }
-        let digests = encoding::decode(&applied.digests).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let digests =
+            encoding::decode(&applied.digests).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let different = sent.objects.differences(&self.store.view(), applied.revision, &digests);
         if !different.is_empty() {
             tracing::warn!(node = %id, networks = different.join(", "), "a node's network state differs from the leader's: resending the full state");

@@ -259,7 +259,8 @@ fn keep_own_fields(spec: &mut ServiceSpec, before: &ServiceSpec, removed: &str) 
     }
     if spec.volume_policies.is_empty() && is_kept("VolumePolicies") {
         let mounts = &spec.task_template.container.mounts;
-        let kept = before.volume_policies.iter().filter(|policy| mounts.iter().any(|mount| mount.source == policy.volume));
+        let kept =
+            before.volume_policies.iter().filter(|policy| mounts.iter().any(|mount| mount.source == policy.volume));
         spec.volume_policies = kept.cloned().collect();
     }
     if before.fresh_volumes && is_kept("FreshVolumes") {

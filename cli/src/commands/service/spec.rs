@@ -10,7 +10,8 @@ use skep_model::container::{ConfigReference, ContainerSpec, FileTarget, SecretRe
 use skep_model::generic_resource::GenericResource;
 use skep_model::service::UpdateConfig;
 use skep_model::task::{
-    ADDRESS_OPTION, NetworkAttachmentConfig, Placement, PlacementPreference, ResourceRequirements, RestartPolicy, SpreadOver,
+    ADDRESS_OPTION, NetworkAttachmentConfig, Placement, PlacementPreference, ResourceRequirements, RestartPolicy,
+    SpreadOver,
 };
 use skep_model::units::{ByteSize, NanoCpus};
 use skep_model::{ServiceMode, ServiceSpec, TaskSpec};

@@ -122,7 +122,9 @@ pub(crate) struct ClusterSnapshot<'a> {
 
 impl<'a> ClusterSnapshot<'a> {
     fn new(tables: &'a Tables, now: Timestamp) -> Self {
-        let history_limit = tables.cluster().map_or(DEFAULT_HISTORY_LIMIT, |cluster| cluster.spec.orchestration.task_history_retention_limit);
+        let history_limit = tables
+            .cluster()
+            .map_or(DEFAULT_HISTORY_LIMIT, |cluster| cluster.spec.orchestration.task_history_retention_limit);
         Self { tables, holds: Holds::new(tables), history_limit, now }
     }
 

@@ -181,7 +181,7 @@ fn full_comparison_reports_and_repairs_a_missed_write() {
             crate::stamp::Stamp::of(&file.metadata().unwrap());
         tracker.needs_saving = true;
         tracker.save();
-        assert_eq!(pair.transfer(Mode::Live, 0).unwrap().bytes);
+        assert_eq!(pair.transfer(Mode::Live).unwrap().bytes, 0);
 
         pair.to.copy.comparison_interval = Duration::ZERO;
         assert_eq!(pair.transfer(Mode::Live).unwrap().report.differences, [Some("table".to_owned())]);

@@ -39,9 +39,14 @@ impl<'a> Colocation<'a> {
     /// Returns the nodes to which other services tie a task, or `None` if they do not restrict it.
     /// `has_data` says that the task's own volumes already decide its node.
     pub(super) fn required_nodes(&self, catalog: &Catalog<'_>, task: &Task, has_data: bool) -> Option<RequiredNodes> {
-        let is_free = !has_data && task.node_id.is_none();
-        nodes_of_providers(self.cluster, task)
-            .or_else(|| is_free.then(|| self.nodes_with_data_of_guests(catalog, task))?)
+        if let Some(required) = nodes_of_providers(self.cluster, task) {
+            return Some(required);
+        }
+        // A provider follows the data of its guests, unless its node is decided already.
+        if has_data || task.node_id.is_some() {
+            return None;
+        }
+        self.nodes_with_data_of_guests(catalog, task)
     }
 
     /// Returns the nodes that have the local volumes of all guests of a task's service.
@@ -55,7 +60,7 @@ impl<'a> Colocation<'a> {
             nodes.chain(catalog.unrecorded(&volume).into_iter().map(|node| node.id)).collect::<BTreeSet<_>>()
         });
         let common = holders.filter(|nodes| !nodes.is_empty()).reduce(|all, nodes| &all & &nodes)?;
-        // Further replicas serve further replicas of the guests, which have their own volumes.
+        // Only the first replica is bound. The others serve other replicas of the guests, which have their own volumes.
         (!common.is_empty() && task.slot == Slot::Replica(1)).then(|| RequiredNodes {
             nodes: common.into_iter().collect(),
             reason: "must run on the node with the volumes of the services that share its network".to_owned(),
@@ -94,10 +99,13 @@ fn nodes_of_providers(cluster: &ClusterSnapshot<'_>, task: &Task) -> Option<Requ
         slots.into_iter().filter_map(|(_, node)| node).collect::<Vec<_>>()
     });
     let for_volumes = task.spec.colocated_with.iter().map(|provider| {
+        // Use the volumes of the provider's first replica. A global provider has volumes on each of its nodes.
         let slots = nodes_by_slot(cluster, task.owner, provider).into_iter().enumerate();
-        let first = slots.filter(|&(index, (slot, _))| index == 0 || matches!(slot, Slot::Node(_)));
-        first.filter_map(|(_, (_, node))| node).collect::<Vec<_>>()
+        let usable = slots.filter(|&(index, (slot, _))| index == 0 || matches!(slot, Slot::Node(_)));
+        usable.filter_map(|(_, (_, node))| node).collect::<Vec<_>>()
     });
+
+    // Intersect the lists, and keep the order of the first one.
     let common = |all: Vec<NodeId>, nodes: Vec<NodeId>| all.into_iter().filter(|node| nodes.contains(node)).collect();
     let nodes = for_network.into_iter().chain(for_volumes).reduce(common)?;
     let providers = Vec::from_iter(task.spec.providers()).join(" and ");

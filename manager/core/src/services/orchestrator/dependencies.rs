@@ -39,20 +39,34 @@ pub(super) fn awaits_dependents(tables: &Tables, service: &Service, now: Timesta
 /// Returns a message that names the dependency for which `service` waits, or `None` if the service
 /// does not wait.
 pub(super) fn waiting_reason(tables: &Tables, service: &Service) -> Option<String> {
-    first_unmet(tables, service).map(|(_, (reason, failure))| reason + &failure)
+    let (_, Wait { reason, last_failure }) = first_unmet(tables, service)?;
+    Some(match last_failure {
+        Some(error) => format!("{reason}; its last task failed: {error}"),
+        None => reason,
+    })
 }
 
 /// Returns the name of the dependency for which `service` waits, and a text such as "waits until db is
 /// healthy".
 pub(crate) fn awaited<'a>(tables: &Tables, service: &'a Service) -> Option<(&'a str, String)> {
-    first_unmet(tables, service).map(|(dependency, (reason, _))| (dependency.service.as_str(), reason))
+    first_unmet(tables, service).map(|(dependency, wait)| (dependency.service.as_str(), wait.reason))
 }
 
-fn first_unmet<'a>(tables: &Tables, service: &'a Service) -> Option<(&'a Dependency, (String, String))> {
+/// The explanation why a service waits for one dependency.
+struct Wait {
+    /// A text such as "waits until db is healthy".
+    reason: String,
+    /// The error of the dependency's last failed task.
+    last_failure: Option<String>,
+}
+
+/// Returns the first dependency for which `service` waits.
+fn first_unmet<'a>(tables: &Tables, service: &'a Service) -> Option<(&'a Dependency, Wait)> {
     if !service.awaits_dependencies {
         return None;
     }
-    // A rollback stops a failed migration. That must not block later changes of the old version.
+    // Skip a job that was already stopped when the service got its spec. A rollback stops a failed migration, and later
+    // changes of the restored version must not wait for that migration.
     let is_skipped = |dependency: &&Dependency| {
         let other = tables.service_of(service.owner, &dependency.service);
         other.is_some_and(|job| job.spec.mode.is_job() && job.stopped && job.meta.version <= service.meta.spec_version)
@@ -93,19 +107,19 @@ pub(super) fn version_before_update(tables: &Tables, service: &Service) -> Optio
     Some(Arc::new(service))
 }
 
-/// Checks one dependency of a service. Returns a message such as "waits until db is healthy" and
-/// a suffix with the last failure, or `None` if the service need not wait for this dependency.
-fn unmet(tables: &Tables, waiting: &Service, dependency: &Dependency) -> Option<(String, String)> {
+/// Returns why the service `waiting` must wait for one of its dependencies, or `None` if it need not.
+fn unmet(tables: &Tables, waiting: &Service, dependency: &Dependency) -> Option<Wait> {
     let name = &dependency.service;
     let Some(service) = tables.service_of(waiting.owner, name) else {
         return (!dependency.optional)
-            .then(|| (format!("waits for service {name}, which does not exist"), String::new()));
+            .then(|| Wait { reason: format!("waits for service {name}, which does not exist"), last_failure: None });
     };
     // When checking the dependency, ignore its tasks that an update is about to replace.
     let is_updating = service.update_status.as_ref().is_some_and(|status| status.state.is_in_progress());
     let is_leaving = |task: &Task| (is_updating || service.spec.mode.is_job()) && is_dirty(service, task);
     let tasks: Vec<&Arc<Task>> = tables.tasks_of_service(service.id).filter(|task| !is_leaving(task)).collect();
-    // A service that joins the other's network needs no name, and the other may only be ready with its help.
+    // A service that joins the dependency's network namespace only needs its process. Waiting for more could block both,
+    // because the dependency's health check may need this service.
     let joins_network = waiting.spec.task_template.network_provider() == Some(name);
     if joins_network
         && dependency.condition == DependencyCondition::ServiceStarted
@@ -117,7 +131,8 @@ fn unmet(tables: &Tables, waiting: &Service, dependency: &Dependency) -> Option<
         return None;
     }
     if service.stopped {
-        return (!dependency.optional).then(|| (format!("waits for service {name}, which is stopped"), String::new()));
+        return (!dependency.optional)
+            .then(|| Wait { reason: format!("waits for service {name}, which is stopped"), last_failure: None });
     }
     let condition = match dependency.condition {
         DependencyCondition::ServiceStarted => "has started",
@@ -125,11 +140,13 @@ fn unmet(tables: &Tables, waiting: &Service, dependency: &Dependency) -> Option<
         DependencyCondition::ServiceCompletedSuccessfully => "has completed",
     };
     let last_failed = tasks.iter().filter(|task| has_failed(task)).max_by_key(|task| task.meta.spec_version);
-    let failure = last_failed.map(|task| format!("; its last task failed: {}", task.status.error));
-    Some((format!("waits until {name} {condition}"), failure.unwrap_or_default()))
+    let last_failure = last_failed.map(|task| task.status.error.clone());
+    Some(Wait { reason: format!("waits until {name} {condition}"), last_failure })
 }
 
+/// Returns whether `service`, which has these tasks, meets the condition of a `depends_on`.
 fn is_met(condition: DependencyCondition, service: &Service, tasks: &[&Arc<Task>]) -> bool {
+    // These services may have no task for a long time, so waiting for them is useless.
     if matches!(service.spec.mode, ServiceMode::Replicated { replicas: 0 }) || service.spec.schedule.is_some() {
         return true;
     }

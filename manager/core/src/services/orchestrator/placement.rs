@@ -342,11 +342,7 @@ fn place_without_sharing(view: &mut ClusterView, task: &Task, lost: &LostVolume)
 }
 
 /// Lets the scheduler choose a node other than the `excluded` ones for one task.
-fn place_elsewhere(
-    view: &mut ClusterView,
-    task: &Task,
-    excluded: impl Iterator<Item = NodeId>,
-) -> Decision {
+fn place_elsewhere(view: &mut ClusterView, task: &Task, excluded: impl Iterator<Item = NodeId>) -> Decision {
     let mut group = Group { tasks: vec![task.id], ..group_of(task) };
     let constraints = &mut Arc::make_mut(&mut group.requirements.spec).placement.constraints;
     constraints.extend(excluded.map(|node| format!("node.id!={node}")));

@@ -133,8 +133,10 @@ impl Planner {
         // The backups of the cluster's state begin when the first service appears.
         let had_no_services = self.tables.services.is_empty();
         // An operation in these phases waits for a claim or for the end of a job, and any change may bring that.
-        let has_waiting_operation =
-            tables.volume_operations.iter().any(|operation| matches!(operation.phase, Phase::Waiting | Phase::Stopping));
+        let has_waiting_operation = tables
+            .volume_operations
+            .iter()
+            .any(|operation| matches!(operation.phase, Phase::Waiting | Phase::Stopping));
         if had_no_services || has_waiting_operation {
             self.scope.events.insert(Event::Volumes);
         }

@@ -91,7 +91,10 @@ pub(crate) fn assess(tables: &Tables, service: &Arc<Service>, now: Timestamp, si
     assess_slots(tables, service, None, Novelty::Spec, now, since)
 }
 
-/// Like [`assess`]. With `slots`, only those count, whichever spec their tasks have, and whether or not they are standbys.
+/// Returns the progress of a service, or only of some of its `slots`.
+///
+/// Operations that move replicas pass `slots`. They only ask whether these replicas run again, so it then does not
+/// matter whether a task has the current spec, whether it is ready, or whether an update is running.
 pub(crate) fn assess_slots(
     tables: &Tables,
     service: &Arc<Service>,
@@ -114,13 +117,17 @@ pub(crate) fn assess_slots(
     };
     let is_current = |task: &&Arc<Task>| slots.map_or_else(|| !plan.is_dirty(task), |slots| slots.contains(&task.slot));
     let current = || plan.changes.iter().map(|change| &change.task).filter(is_current);
-    // An operation on volumes creates the new tasks of its slots early, and holds them back.
-    let is_recent =
-        |task: &&Arc<Task>| since < if slots.is_some() { task.meta.version } else { task.meta.spec_version };
+    // `spec_version` is the log index at which a task was created. An operation on volumes creates its tasks early and
+    // holds them back, so for `slots`, the index of their last change counts instead.
+    let is_recent = |task: &&Arc<Task>| {
+        let index = if slots.is_some() { task.meta.version } else { task.meta.spec_version };
+        index > since
+    };
     let failed: Vec<_> = current().filter(is_recent).filter(|task| has_failed(task)).cloned().collect();
     let counts = count_slots(&plan, &cluster, slots, may_finish);
     let (readiness, detail) = summarize(service, &counts, &failed);
 
+    // A restart is no progress, so only the first run in each slot counts.
     let mut first_runs: BTreeMap<Slot, Timestamp> = BTreeMap::new();
     for task in current().filter(is_recent) {
         if let Some(at) = task.running_since.or_else(|| task.is_done().then_some(task.meta.updated_at)) {
@@ -158,15 +165,16 @@ fn count_slots(
     let mut counts = SlotCounts::default();
     // A global service does not wait for nodes that are paused or down.
     let is_skipped = |slot: Slot| cluster.is_paused(slot) || matches!(slot, Slot::Node(node) if cluster.is_lost(node));
-    for slot in plan
-        .desired_slots(cluster)
-        .into_iter()
-        .filter(|&slot| !is_skipped(slot) && only.is_none_or(|only| only.contains(&slot)))
-    {
+    for slot in plan.desired_slots(cluster) {
+        if is_skipped(slot) || only.is_some_and(|only| !only.contains(&slot)) {
+            continue;
+        }
         counts.wanted += 1;
         let tasks = slots.remove(&slot).unwrap_or_default();
         let (old, new): (Vec<&Task>, Vec<&Task>) = tasks.iter().partition(|task| only.is_none() && plan.is_dirty(task));
         counts.outdated += usize::from(old.iter().any(|task| task.is_runnable()));
+
+        // The newest live task stands for the slot, or else the last one that has ended.
         let Some(task) = new.iter().rfind(|task| task.is_runnable()).or_else(|| new.last()) else { continue };
         let is_final = || !may_restart(plan, cluster, task, tasks.iter().copied(), &mut NextWakeup::default());
         match task.status.state {
@@ -198,6 +206,7 @@ fn count_slots(
     counts
 }
 
+/// Returns the state of a service, and a text that says what it waits for or why it has failed.
 fn summarize(service: &Service, counts: &SlotCounts, failed: &[Arc<Task>]) -> (Readiness, String) {
     let SlotCounts { wanted, running, finished, ready, not_ready, outdated, given_up, waiting } = counts;
     let last_error = failed.last().map(|task| match task.status.state {
@@ -214,13 +223,11 @@ fn summarize(service: &Service, counts: &SlotCounts, failed: &[Arc<Task>]) -> (R
     }
     // The update of a global service waits for paused nodes, which do not count here.
     let waits_for_paused = update.is_some_and(|update| update.obstacle == Some(UpdateObstacle::PausedNode));
+    let is_update_over = (!is_updating || waits_for_paused) && !is_paused(service);
+    let are_slots_current = running + finished == *wanted && *outdated == 0;
+    // One ready task is enough, because the others may be standbys.
     let serves = *ready > 0 || *running == 0;
-    if running + finished == *wanted
-        && serves
-        && *outdated == 0
-        && (!is_updating || waits_for_paused)
-        && !is_paused(service)
-    {
+    if are_slots_current && serves && is_update_over {
         let is_finished = *running == 0 && (*finished > 0 || service.spec.mode.is_job());
         return (if is_finished { Readiness::Finished } else { Readiness::Running }, String::new());
     }
@@ -232,10 +239,14 @@ fn summarize(service: &Service, counts: &SlotCounts, failed: &[Arc<Task>]) -> (R
         // An update may tolerate failures.
         _ => given_up.clone().filter(|_| !is_updating),
     };
-    let detail = match (failure, waiting, update) {
-        (Some(failure), ..) => return (Readiness::Failed, failure),
-        (_, Some(reason), _) => reason.clone(),
-        (_, _, Some(update)) if service.awaits_dependencies && is_updating => update.message.clone(),
+    if let Some(failure) = failure {
+        return (Readiness::Failed, failure);
+    }
+
+    // The most specific explanation comes first.
+    let detail = match (waiting, update) {
+        (Some(reason), _) => reason.clone(),
+        (_, Some(update)) if service.awaits_dependencies && is_updating => update.message.clone(),
         _ if let Some(reason) = not_ready.as_ref().filter(|_| awaits_readiness(service, *ready)) => reason.clone(),
         _ if *outdated > 0 => format!("updating, {running} of {wanted} tasks are up to date"),
         _ if running + finished == *wanted => "watching the new tasks".to_owned(),

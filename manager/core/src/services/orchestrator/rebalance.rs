@@ -22,7 +22,8 @@ use crate::managed_volumes::mounts::uses_local_volumes;
 use crate::outcome::{ControlError, Outcome};
 use crate::plan::entry_limits::ACTIONS_PER_ENTRY_MAX;
 
-/// An automatic move needs a difference of at least one in this many tasks between the two nodes.
+/// An automatic move that only evens out the load needs a clear difference: the new node must end up with at least a
+/// fifth fewer tasks than the old node keeps.
 const HYSTERESIS: u32 = 5;
 
 /// A task that is replaced, and the node that its replacement is expected to get.
@@ -123,6 +124,7 @@ fn can_leave(tables: &Tables, service: &Service, task: &Task) -> bool {
         && !service.update_status.as_ref().is_some_and(|update| update.state.is_paused())
 }
 
+/// Returns the scheduler's view of all nodes, with the tasks that are not stopping.
 fn current_view(tables: &Tables) -> ClusterView {
     let mut view = ClusterView::default();
     tables.nodes.iter().for_each(|node| view.set_node(node.clone()));
@@ -198,6 +200,7 @@ fn reason_to_stay(tables: &Tables, service: &Service) -> Option<&'static str> {
     }
 }
 
+/// Returns whether a move stops all tasks of a service at once, before their replacements start.
 fn is_interrupted_by_a_move(service: &Service) -> bool {
     let config = service.spec.update_config.as_ref();
     let parallelism = config.map_or(1, |config| config.parallelism);
@@ -222,11 +225,15 @@ impl Forecast {
         }
         let group = Group { tasks: vec![task.id], ..group_of(task) };
         self.view.remove_task(from, &TaskRequirements::of_task(task));
+        // The old node's counts are without the task, and the new node's are with it.
         let (replicas, load) = self.view.task_counts(from, service.id);
         if let Some((_, to)) = place(&mut self.view, std::slice::from_ref(&group)).placements.pop() {
             let (new_replicas, new_load) = self.view.task_counts(to, service.id);
             let margin = if self.is_automatic { load / HYSTERESIS } else { 0 };
-            if new_replicas <= replicas || (new_replicas == replicas + 1 && new_load + margin <= load) {
+            let spreads_service = new_replicas <= replicas;
+            // The two nodes only swap their numbers of replicas, but the total load gets more even.
+            let evens_load = new_replicas == replicas + 1 && new_load + margin <= load;
+            if spreads_service || evens_load {
                 self.moves.push(Move { task: task.clone(), from, to, interrupts: is_interrupted_by_a_move(service) });
                 self.services.insert(service.id);
                 return true;
@@ -267,8 +274,9 @@ fn choose(tables: &Tables, is_automatic: bool) -> Vec<Move> {
             staying.entry(node).or_default().extend(tasks.into_iter().map(|task| (&**service, task)));
         }
     }
-    // Then take tasks from the fullest nodes, beginning with those whose move nobody notices.
+    // Then take tasks from the fullest nodes, beginning with those whose move interrupts no service.
     staying.values_mut().for_each(|tasks| tasks.sort_by_key(|(service, _)| Reverse(is_interrupted_by_a_move(service))));
+    // Only the total number of tasks matters here, so any service ID will do.
     let load = |view: &ClusterView, node| view.task_counts(node, ServiceId::from_u128(0)).1;
     let lowest =
         tables.nodes.iter().filter(|node| node.accepts_tasks()).map(|node| load(&forecast.view, node.id)).min();

@@ -87,7 +87,8 @@ fn state_of_new_task(
         let is_occupied = plan.is_job() && tasks().any(|task| blocks_slot(cluster, task));
         return Some(if is_occupied { TaskState::Ready } else { plan.target_state() });
     };
-    if !may_restart(plan, cluster, ended, tasks(), wakeup) || waits_after_rejection(plan, cluster, ended, history, wakeup)
+    if !may_restart(plan, cluster, ended, tasks(), wakeup)
+        || waits_after_rejection(plan, cluster, ended, history, wakeup)
     {
         return None;
     }

@@ -20,9 +20,10 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(60);
 /// If the clock is set back by more than this, the schedule continues at the new time, as in cron.
 /// After a smaller correction, the job waits, so that it does not run twice for the same time.
 const CLOCK_CORRECTION_MAX: Duration = Duration::from_secs(3 * 60 * 60);
-/// Longest time between two looks at the clock, which may be set while the leader waits.
+/// Longest time between two checks of the clock, which may be set while the leader waits.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Starts the run of a scheduled job if one is due, continues its active runs, and deletes old runs.
 pub(super) fn reconcile(
     plan: &mut ServicePlan,
     schedule: &Schedule,
@@ -35,6 +36,8 @@ pub(super) fn reconcile(
     for change in std::mem::take(&mut plan.changes) {
         by_run.entry(change.task.job_iteration).or_default().push(change);
     }
+
+    // Forget the oldest runs that have ended.
     let mut runs = plan.service.schedule_status.runs.clone();
     let mut surplus = runs.iter().filter(|run| run.state != RunState::Active).count().saturating_sub(HISTORY_LEN);
     runs.retain(|run| {
@@ -42,6 +45,8 @@ pub(super) fn reconcile(
         surplus -= usize::from(is_dropped);
         !is_dropped
     });
+
+    // Each active run is planned like a separate job.
     let mut kept = Vec::new();
     for run in &mut runs {
         let mut changes = by_run.remove(&Some(run.number)).unwrap_or_default();
@@ -52,6 +57,8 @@ pub(super) fn reconcile(
         }
         kept.extend(changes);
     }
+
+    // The tasks that are left belong to forgotten runs.
     plan.changes = by_run.into_values().flatten().collect();
     plan.changes.iter_mut().for_each(|change| change.advance_desired_state(TaskState::Remove));
     reaper::reap(plan, cluster);

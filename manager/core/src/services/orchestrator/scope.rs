@@ -217,12 +217,12 @@ impl Scope {
             self.set_timer(timer, None);
             match timer {
                 Timer::Service(id) => {
-self.services.insert(id);
-}
+                    self.services.insert(id);
+                }
                 Timer::Node(id) => self.add_node(tables, id, now),
                 Timer::Volumes | Timer::VolumeOutage => {
-self.events.insert(Event::Volumes);
-}
+                    self.events.insert(Event::Volumes);
+                }
             }
         }
         self.services.extend(self.events.iter().filter_map(|event| self.waiting.get(event)).flatten());

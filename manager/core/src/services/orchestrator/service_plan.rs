@@ -356,7 +356,12 @@ impl ServicePlan {
                 *count += 1;
                 position_on_node = *count;
             }
-            ranks.push(SlotRank { is_down: node.is_none(), is_unready: !ready.contains(&slot), position_on_node, slot });
+            ranks.push(SlotRank {
+                is_down: node.is_none(),
+                is_unready: !ready.contains(&slot),
+                position_on_node,
+                slot,
+            });
         }
         ranks.sort_unstable();
         ranks.into_iter().take(replicas).map(|rank| rank.slot).collect()

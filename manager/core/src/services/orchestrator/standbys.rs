@@ -1,7 +1,8 @@
 //! Lets a rolling update respect the readiness of tasks (ADR 69).
 //!
-//! A new task that is not ready may be warming up, or may be a standby that never will be. An update therefore waits for
-//! no particular task, but until the service has as many ready tasks as it had before.
+//! A task that runs but is not ready may be warming up. Or it may be a *standby*, such as the follower of a database,
+//! which stays unready until it takes over. An update cannot tell the two apart. So it does not wait for any particular
+//! task, but until the service has as many ready tasks as before.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,8 +15,9 @@ use skep_model::{NodeState, Task, TaskState};
 use super::service_plan::ServicePlan;
 use super::{ClusterSnapshot, NextWakeup};
 
-/// The time after the last start from which one ready task is enough for a service with standbys. The update may have
-/// begun during a failover, in which two tasks seemed to be ready.
+/// How long an update of a service with standbys waits for further ready tasks once it has one, counted from the last
+/// start of a task. The update may have begun during a failover, when two tasks seemed to be ready, and would then wait
+/// for ever.
 const SECOND_TASK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the tasks that run on nodes that are up.
@@ -32,31 +34,39 @@ fn ready_slots<'a>(tasks: impl Iterator<Item = &'a Task>) -> BTreeSet<Slot> {
     tasks.filter(|task| task.is_ready()).map(|task| task.slot).collect()
 }
 
-/// Remembers that a service has no standbys, once all its tasks have been ready for longer than a switchover overlaps.
+/// Keeps `Service::has_no_standbys` up to date.
 pub(super) fn observe(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>, wakeup: &mut NextWakeup) {
-    let check = plan.service.spec.task_template.ready.as_deref();
-    let has_check = |task: &Task| task.spec.ready.as_ref().map(|own| &own.probe) == check.map(|check| &check.probe);
-    let is_known = match check {
-        None => false,
-        Some(_) if !running(plan, cluster).all(has_check) => false,
-        Some(_) if plan.service.has_no_standbys => true,
-        Some(check) => {
-            let overlap = (check.interval() + check.timeout()).saturating_mul(check.retries().saturating_mul(2));
-            let last_change = running(plan, cluster).map(|task| task.meta.updated_at).max();
-            ready_slots(running(plan, cluster)).len() > 1
-                && running(plan, cluster).all(Task::is_ready)
-                && last_change.is_some_and(|at| wakeup.has_passed(at, overlap, cluster.now))
-        }
-    };
-    if is_known != plan.service.has_no_standbys {
-        Arc::make_mut(&mut plan.service).has_no_standbys = is_known;
+    let has_no_standbys = is_known_to_have_no_standbys(plan, cluster, wakeup);
+    if has_no_standbys != plan.service.has_no_standbys {
+        Arc::make_mut(&mut plan.service).has_no_standbys = has_no_standbys;
     }
 }
 
-/// Counts the ready tasks at the start of an update. The count of an unfinished update stays, because that update may
-/// have left tasks that are broken.
+/// Returns whether all tasks of a service have been ready at the same time, with its current check.
+fn is_known_to_have_no_standbys(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, wakeup: &mut NextWakeup) -> bool {
+    let Some(check) = plan.service.spec.task_template.ready.as_deref() else { return false };
+    let has_current_check = |task: &Task| task.spec.ready.as_ref().is_some_and(|own| own.probe == check.probe);
+    if !running(plan, cluster).all(has_current_check) {
+        return false;
+    }
+    if plan.service.has_no_standbys {
+        return true;
+    }
+    if ready_slots(running(plan, cluster)).len() < 2 || !running(plan, cluster).all(Task::is_ready) {
+        return false;
+    }
+
+    // During a switchover, the old primary stays ready until its check has failed often enough. Wait twice that long.
+    let overlap = (check.interval() + check.timeout()).saturating_mul(check.retries().saturating_mul(2));
+    let last_change = running(plan, cluster).map(|task| task.meta.updated_at).max();
+    last_change.is_some_and(|at| wakeup.has_passed(at, overlap, cluster.now))
+}
+
+/// Stores the number of ready tasks at the start of an update. If an earlier update has not finished, its number is
+/// kept, because that update may have broken some tasks.
 pub(super) fn count_before_update(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>) {
     let has_check = plan.service.spec.task_template.ready.is_some();
+    // Either the tasks are counted already, or there is neither a check nor an old count to delete.
     if has_check == plan.service.ready_before.is_some() {
         return;
     }
@@ -81,6 +91,7 @@ pub(super) fn can_replace(plan: &ServicePlan, new: &Task, old: &Task) -> bool {
 
 /// The state of an update of a service with a readiness check.
 pub(super) struct ReadyCount {
+    /// The slots with a ready task.
     slots: BTreeSet<Slot>,
     /// The number of tasks that have yet to become ready.
     pub(super) missing: usize,
@@ -119,12 +130,16 @@ impl ReadyCount {
     pub(super) fn next_slots(&self, plan: &ServicePlan, dirty: &[Slot], in_flight: usize) -> (Vec<Slot>, usize) {
         let (serving, others): (Vec<Slot>, Vec<Slot>) = dirty.iter().partition(|slot| self.slots.contains(slot));
         if !others.is_empty() {
-            (others, in_flight)
-        } else if has_standbys(plan) && in_flight > 0 || self.is_unproven && serving.len() == 1 {
-            // A standby that is still starting could not take over, and a new check may be one that never passes.
-            (Vec::new(), in_flight)
-        } else {
-            (serving, in_flight.max(self.missing))
+            return (others, in_flight);
         }
+        // A standby that is still starting could not take over from the serving task.
+        let awaits_standby = has_standbys(plan) && in_flight > 0;
+        // The new check may be one that never passes, so keep the last task that serves.
+        let awaits_proof = self.is_unproven && serving.len() == 1;
+        if awaits_standby || awaits_proof {
+            return (Vec::new(), in_flight);
+        }
+        // Each ready task that is missing counts as a slot that is still being updated.
+        (serving, in_flight.max(self.missing))
     }
 }

@@ -25,9 +25,7 @@ use skep_model::port::{PortConfig, PublishMode};
 use skep_model::service::{EndpointSpec, FailureAction, UpdateConfig, UpdateOrder, UpdateState};
 use skep_model::task::{RestartCondition, RestartPolicy};
 use skep_model::units::Nanos;
-use skep_model::{
-    Availability, NodeId, NodeState, ServiceId, ServiceMode, ServiceSpec, Task, TaskId, TaskState,
-};
+use skep_model::{Availability, NodeId, NodeState, ServiceId, ServiceMode, ServiceSpec, Task, TaskId, TaskState};
 use skep_tables::Action;
 
 use super::{Plan, plan};
@@ -335,8 +333,7 @@ fn replica_without_a_node_does_not_block_the_update_of_others() {
             // The update replaces the other two replicas, and then waits.
             world.update_to_version(1);
             world.pass(Duration::from_secs(60));
-            let old =
-                world.count_version(0);
+            let old = world.count_version(0);
             assert_eq!((old, world.update_state()), (0, Some(UpdateState::Updating)), "{order:?} {state:?}");
             let message = &world.service().update_status.as_ref().unwrap().message;
             assert!(message.starts_with("update waits: no suitable node"), "{message}");
@@ -373,8 +370,7 @@ fn tasks_that_complete_are_updated_without_failures() {
         world.outcome = |_| TaskState::Complete;
         world.update_to_version(1);
         world.pass(Duration::from_secs(60));
-        let complete =
-            |task: &&Arc<Task>| task.spec.force_update == 1 && task.status.state == TaskState::Complete;
+        let complete = |task: &&Arc<Task>| task.spec.force_update == 1 && task.status.state == TaskState::Complete;
         let complete = world.tables.tasks.iter().filter(complete).count();
         assert_eq!((complete, world.running().as_str(), world.update_state()), (2, "", Some(UpdateState::Completed)));
     }
@@ -504,7 +500,11 @@ fn job_runs_with_limited_concurrency_until_enough_tasks_succeed() {
     end_one(&mut world, TaskState::Complete);
     assert_eq!(job_counts(&world), "2 running, 1 done, 0 failed");
     end_one(&mut world, TaskState::Failed);
-    assert_eq!(job_counts(&world), "1 running, 1 done, 1 failed", "a failed task is replaced after the delay, and its slot stays reserved");
+    assert_eq!(
+        job_counts(&world),
+        "1 running, 1 done, 1 failed",
+        "a failed task is replaced after the delay, and its slot stays reserved"
+    );
     world.pass(Duration::from_secs(6));
     assert_eq!(job_counts(&world), "2 running, 1 done, 1 failed");
     world.outcome = |_| TaskState::Complete;
@@ -724,9 +724,7 @@ fn task_of_skep_up_stays_on_its_lost_node_until_another_node_may_run_it() {
     world.on_start = |task| task.follows_compose = true;
     world.node(1, label);
     world.settle();
-    let runnable = |world: &World| {
-        Vec::from_iter(world.live_tasks().map(|task| (task.id, task.node_id)))
-    };
+    let runnable = |world: &World| Vec::from_iter(world.live_tasks().map(|task| (task.id, task.node_id)));
     let before = runnable(&world);
 
     let now = world.now;

@@ -209,7 +209,10 @@ impl Update<'_> {
     fn has_stopped_old_task(&self, tasks: &[&Task]) -> bool {
         tasks.iter().any(|task| {
             let is_lost = task.node_id.is_none_or(|node| self.cluster.is_lost(node));
-            self.plan.is_dirty(task) && task.running_since.is_some() && task.meta.updated_at >= self.started_at && !is_lost
+            self.plan.is_dirty(task)
+                && task.running_since.is_some()
+                && task.meta.updated_at >= self.started_at
+                && !is_lost
         })
     }
 

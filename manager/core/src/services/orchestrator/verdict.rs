@@ -17,6 +17,7 @@ use crate::services::listening::{Novelty, PortNeed};
 
 /// The state of a group of services.
 pub(crate) enum Verdict {
+    /// A service does not work yet, but still has time.
     Starting,
     /// All services answer, but a task is so new that it may still crash.
     Monitoring,
@@ -50,6 +51,7 @@ pub(crate) fn verdict(
 
     for (service, progress) in services {
         let (detail, task) = match &progress.closed_port {
+            // A task runs, but does not listen on a port that it must serve.
             Some((closed, task)) if closed.need == PortNeed::Required => (closed.to_string(), Some(task)),
             _ if !progress.readiness.is_up() => {
                 let newest = tables.tasks_of_service(service.id).max_by_key(|task| task.meta.spec_version);
@@ -68,6 +70,7 @@ pub(crate) fn verdict(
         return if is_overdue { Verdict::TimedOut(fault) } else { Verdict::Starting };
     }
 
+    // All services are up. Wait until the newest task has run for its monitoring period.
     match services.iter().filter_map(|(_, progress)| progress.stable_at).max() {
         Some(stable_at) => {
             wakeup.request(stable_at);
@@ -95,7 +98,7 @@ pub(crate) fn of_replicas(
         let service = tables.services.get(id).filter(|service| !service.removed && !service.spec.mode.is_job());
         let Some(service) = service else { continue };
         let progress = readiness::assess_slots(tables, service, Some(&slots), Novelty::Data, now, since);
-        // A service that had failed for good does not start again, and says nothing about its new place.
+        // Skip a service whose restart policy had already given up before `since`. It will not start on any node.
         if !progress.has_given_up || !progress.failed.is_empty() {
             services.push((service.clone(), progress));
         }
