@@ -27,6 +27,7 @@ const LAG_MAX: Duration = Duration::from_secs(5);
 /// meantime, so the leader sends at most 10,000 updates per second.
 const PAUSE_PER_SESSION: Duration = Duration::from_micros(100);
 
+/// The state of one session.
 struct Inbox {
     session: u64,
     pending: Pending,
@@ -35,6 +36,7 @@ struct Inbox {
     lag: Option<Lag>,
 }
 
+/// The distance by which a node is behind the leader.
 #[derive(Clone, Copy)]
 struct Lag {
     /// The log index up to which the node has applied the network state.
@@ -52,12 +54,17 @@ struct State {
 }
 
 impl State {
+    /// Replaces the lag of a node, and keeps `awaited` in step.
     fn set_lag(&mut self, node: NodeId, lag: Option<Lag>) {
         let Some(inbox) = self.inboxes.get_mut(&node) else { return };
         if let Some(old) = std::mem::replace(&mut inbox.lag, lag) {
             self.awaited.remove(&(old.applied, node));
         }
-        self.awaited.extend(lag.filter(|lag| lag.last_progress.elapsed() < LAG_MAX).map(|lag| (lag.applied, node)));
+        if let Some(lag) = lag
+            && lag.last_progress.elapsed() < LAG_MAX
+        {
+            self.awaited.insert((lag.applied, node));
+        }
     }
 
     fn inbox(&mut self, node: NodeId, session: u64) -> Option<&mut Inbox> {
@@ -69,7 +76,9 @@ impl State {
 #[derive(Clone)]
 pub(super) struct Inboxes {
     state: Arc<Mutex<State>>,
+    /// The log index of the latest announcement.
     announced: watch::Sender<u64>,
+    /// The log index up to which all nodes have applied the network state, except those that are stuck.
     lowest: watch::Sender<u64>,
 }
 
@@ -84,6 +93,7 @@ impl Inboxes {
         self.state.lock().expect("no thread panics while holding the lock")
     }
 
+    /// Changes the state, and then publishes the new value of `lowest`.
     fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state();
         let result = change(&mut state);
@@ -122,6 +132,7 @@ impl Inboxes {
                 let Some(inbox) = state.inboxes.get_mut(&node) else { continue };
                 inbox.wakeup.notify_one();
                 if audience.deliver(node, &mut inbox.pending) {
+                    // A node that had no lag has applied everything before this announcement.
                     let lag = inbox.lag.unwrap_or_else(|| Lag { applied, needed, last_progress: Instant::now() });
                     state.set_lag(node, Some(Lag { needed, ..lag }));
                 }
@@ -165,7 +176,10 @@ impl Inboxes {
     /// Returns the latest state, and what has changed for a node since the last call.
     pub(super) fn take(&self, node: NodeId, session: u64) -> (Arc<Announcement>, Pending) {
         let mut state = self.state();
-        (state.latest.clone(), state.inbox(node, session).map(|it| std::mem::take(&mut it.pending)).unwrap_or_default())
+        (
+            state.latest.clone(),
+            state.inbox(node, session).map(|inbox| std::mem::take(&mut inbox.pending)).unwrap_or_default(),
+        )
     }
 
     /// Records that the node has applied everything up to `revision`.

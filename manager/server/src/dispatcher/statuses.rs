@@ -123,6 +123,8 @@ fn restrict_ports(status: &TaskStatus, task: &Task) -> TaskStatus {
 /// from the task's own node.
 type LatestStatuses = BTreeMap<(TaskId, NodeId), TaskStatus>;
 
+/// Writes the queued reports until the queue is closed. Each write takes all reports that have arrived during the last
+/// one.
 async fn write_all(store: &Store, mut reports: mpsc::Receiver<QueuedReport>) {
     let mut newest = LatestStatuses::new();
     let mut permits = Vec::new();
@@ -164,6 +166,7 @@ async fn write_all(store: &Store, mut reports: mpsc::Receiver<QueuedReport>) {
     }
 }
 
+/// Adds a report to the statuses that wait. A status only replaces one that is in the same or an earlier state.
 fn merge(newest: &mut LatestStatuses, Report { node, statuses }: Report) {
     for (id, status) in statuses {
         let newer = newest.get(&(id, node)).is_none_or(|before| before.state <= status.state);
@@ -189,11 +192,10 @@ fn transaction(tables: &Tables, newest: &LatestStatuses) -> (Transaction, Option
         let Some(task) = tables.tasks.get(id).filter(|task| task.node_id == Some(node)) else { continue };
         let mut status = restrict_ports(status, task);
         if status.state.is_terminal() {
-            // The next task should open these ports, too.
+            // Keep the ports on which the task listened. Its replacement is expected to open the same ones.
             status.listening_ports.clone_from(&task.status.listening_ports);
         }
-        let forward = status.state > task.status.state || (status.state == task.status.state && status != task.status);
-        if !forward {
+        if status.state < task.status.state || status == task.status {
             continue;
         }
         let running_since = task.running_since.or_else(|| (status.state == TaskState::Running).then_some(now));

@@ -220,7 +220,12 @@ mod tests {
         World::new(2, ServiceSpec { depends_on: vec![dependency], ..replicated(1) })
     }
 
+    fn only_db_completes(task: &Task) -> TaskState {
+        if task.service_id == OTHER { TaskState::Complete } else { TaskState::Running }
+    }
+
     impl World {
+        /// Creates the service `db`, whose tasks are never restarted.
         fn create_other(&mut self, mode: ServiceMode) {
             let mut spec = ServiceSpec { name: "db".into(), mode, ..ServiceSpec::default() };
             Arc::make_mut(&mut spec.task_template).restart_policy =
@@ -262,8 +267,15 @@ mod tests {
         assert_eq!(world.state(), "waits until db is healthy");
         world.settle();
         assert_eq!(world.state(), "running");
+    }
 
-        // Remove the dependency `db`. The task of a lost node must still be replaced.
+    #[test]
+    fn task_of_a_lost_node_is_replaced_although_the_dependency_is_gone() {
+        let mut world = world(DependencyCondition::ServiceHealthy, false);
+        world.create_other(ServiceMode::default());
+        world.settle();
+        assert_eq!(world.state(), "running");
+
         world.write(vec![Action::Update(Service { removed: true, ..world.other() }.into())]);
         let tasks = |world: &World| world.tables.tasks_of_service(world.service().id).cloned().collect::<Vec<_>>();
         let lost = tasks(&world)[0].node_id.unwrap();
@@ -320,7 +332,7 @@ mod tests {
     fn update_begins_when_the_dependencies_are_ready() {
         let mut world = world(DependencyCondition::ServiceCompletedSuccessfully, false);
         world.create_other(ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 });
-        world.outcome = |task| if task.service_id == OTHER { TaskState::Complete } else { TaskState::Running };
+        world.outcome = only_db_completes;
         world.settle();
         assert_eq!(world.state(), "running");
 
@@ -338,7 +350,7 @@ mod tests {
             tasks.map(|task| task.spec.force_update).collect::<Vec<_>>()
         };
         assert_eq!((message(&world).as_str(), running(&world)), ("waits until db has completed", vec![0]));
-        world.outcome = |task| if task.service_id == OTHER { TaskState::Complete } else { TaskState::Running };
+        world.outcome = only_db_completes;
         world.pass(Duration::from_secs(60));
         assert_eq!((message(&world).as_str(), running(&world)), ("update completed", vec![1]));
     }
@@ -350,7 +362,7 @@ mod tests {
             world.create_other(mode);
             world.settle();
             assert_eq!(world.state(), "waits until db has completed", "{mode:?}");
-            world.outcome = |task| if task.service_id == OTHER { TaskState::Complete } else { TaskState::Running };
+            world.outcome = only_db_completes;
             world.settle();
             assert_eq!(world.state(), "running", "{mode:?}");
         }
@@ -365,21 +377,26 @@ mod tests {
             world.settle();
             assert_eq!(world.state(), want);
         }
+    }
+
+    #[test]
+    fn optional_dependency_need_not_exist() {
         let mut world = world(DependencyCondition::ServiceStarted, true);
         world.settle();
-        assert_eq!(world.state(), "running", "the other service does not exist");
+        assert_eq!(world.state(), "running");
     }
 
     #[test]
     fn task_that_restarts_during_a_postponed_update_keeps_the_old_version() {
         let mut world = world(DependencyCondition::ServiceCompletedSuccessfully, false);
         world.create_other(ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 });
-        world.outcome = |task| if task.service_id == OTHER { TaskState::Complete } else { TaskState::Running };
+        world.outcome = only_db_completes;
         world.settle();
         let run_job_again = |world: &mut World| {
             let job_status = world.other().job_status.map(|status| status.next(world.now));
             world.write(vec![Action::Update(Service { job_status, ..world.other() }.into())]);
         };
+        // The version and the state of each live task.
         let live_tasks = |world: &World| {
             let tasks = world.tables.tasks_of_service(world.service().id).filter(|task| task.is_runnable());
             tasks.map(|task| (task.spec.force_update, task.status.state)).collect::<Vec<_>>()
@@ -391,10 +408,11 @@ mod tests {
         world.outcome = |_| TaskState::Failed;
         world.settle();
         assert_eq!(live_tasks(&world), [(0, TaskState::Ready)], "the restart delay applies");
-        world.outcome = |task| if task.service_id == OTHER { TaskState::Complete } else { TaskState::Running };
+        world.outcome = only_db_completes;
         world.pass(Duration::from_secs(60));
         assert_eq!(live_tasks(&world), [(0, TaskState::Running)]);
 
+        // The update continues once the job has succeeded.
         run_job_again(&mut world);
         world.pass(Duration::from_secs(60));
         assert_eq!(live_tasks(&world), [(1, TaskState::Running)]);

@@ -274,6 +274,7 @@ mod tests {
             self.pass(Duration::from_secs(60));
         }
 
+        /// Returns the reasons why tasks wait, one in each line.
         fn waiting(&self) -> String {
             let waiting = self.tables.tasks.iter().filter(|task| task.is_runnable() && !task.status.error.is_empty());
             waiting.map(|task| task.status.error.clone()).collect::<Vec<_>>().join("\n")
@@ -306,40 +307,54 @@ mod tests {
     }
 
     #[test]
-    fn replica_stays_with_its_volume_and_waits_for_its_node() {
+    fn replica_stays_with_its_volume_during_updates() {
         let mut world = world(1);
         let home = world.report_volumes();
-        for version in 0..5 {
-            world.update(|spec| spec.container.env = vec![format!("V={version}")]);
+        for version in 1..=5 {
+            world.update_to_version(version);
             world.pass(Duration::from_secs(20));
             assert_eq!(world.report_volumes(), home);
         }
+    }
+
+    #[test]
+    fn replica_waits_for_the_node_of_its_volume_and_is_not_replaced() {
+        let mut world = world(1);
+        let home = world.report_volumes()[0];
         let now = world.now;
-        world.node(home[0], |node| {
-            (node.status.state, node.status.since) = (NodeState::Down, now);
+        world.node(home, |node| {
+            node.status.state = NodeState::Down;
+            node.status.since = now;
         });
         world.settle();
-        assert_eq!(world.waiting(), format!("volume \"data\" is on node n{}, which is down", home[0]));
+        assert_eq!(world.waiting(), format!("volume \"data\" is on node n{home}, which is down"));
         world.pass(Duration::from_secs(190));
         assert!(world.waiting().ends_with("which has been down for 3 min"), "{}", world.waiting());
 
-        let tasks = world.next_task;
-        world.node(home[0], |node| node.status.state = NodeState::Ready);
+        world.node(home, |node| node.status.state = NodeState::Ready);
         world.pass(Duration::from_secs(60));
-        assert_eq!((world.report_volumes(), world.next_task), (home.clone(), tasks), "the task has run all the time");
+        assert_eq!(world.report_volumes(), [home]);
+        assert_eq!(world.created_tasks(), 1);
+    }
 
-        world.node(home[0], |node| node.spec.availability = Availability::Drain);
+    #[test]
+    fn replica_only_leaves_a_drained_node_if_it_may_start_with_a_fresh_volume() {
+        let mut world = world(1);
+        let home = world.report_volumes()[0];
+        world.node(home, |node| node.spec.availability = Availability::Drain);
         world.settle();
         assert!(world.waiting().ends_with("which is drained"), "{}", world.waiting());
+
         world.change(|service| service.spec.fresh_volumes = true);
         world.settle();
-        assert_ne!(world.report_volumes(), home);
+        assert!(matches!(world.report_volumes()[..], [node] if node != home));
     }
 
     #[test]
     fn each_replica_gets_its_own_volume_while_there_are_enough_nodes() {
         let mut world = world(1);
         world.report_volumes();
+        // Returns the node of each replica.
         let scale = |world: &mut World, replicas| {
             world.change(|service| service.spec.mode = ServiceMode::Replicated { replicas });
             world.settle();
@@ -358,6 +373,8 @@ mod tests {
         world.change(|service| service.spec.mode = ServiceMode::Replicated { replicas: 2 });
         world.settle();
         world.report_volumes();
+
+        // Replica 1 has the original data, but waits for its node when the service is scaled down.
         world.node(home[0], |node| node.spec.availability = Availability::Drain);
         world.settle();
         world.change(|service| service.spec.mode = ServiceMode::Replicated { replicas: 1 });
@@ -397,6 +414,7 @@ mod tests {
         let mut world = world(3);
         world.remove_nodes(&[3]);
         let waiting = Task::clone(world.tables.tasks.iter().find(|task| task.node_id.is_none()).unwrap());
+        // Push the task that ran on the removed node out of the history. The replica must still wait.
         for _ in 0..6 {
             let mut ended = Task { id: TaskId::random(), desired_state: TaskState::Shutdown, ..waiting.clone() };
             ended.status.state = TaskState::Shutdown;

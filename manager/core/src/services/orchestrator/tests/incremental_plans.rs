@@ -1,4 +1,4 @@
-//! Changes many kinds of services and their nodes at random. [`World`] checks each plan against the complete one.
+//! Tests that the planner only skips services that need no change, and that it does skip those.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,6 +36,8 @@ fn try_execute(world: &mut World, command: Command) {
     }
 }
 
+/// Returns a spec with one of eight names, and up to two features that make it compete with or depend on other
+/// services.
 fn random_spec(random: &mut StdRng) -> ServiceSpec {
     let [name, other] = [(); 2].map(|()| format!("s{}", random.random_range(0..8)));
     let mut spec = ServiceSpec { name, ..replicated(random.random_range(0..5)) };
@@ -130,6 +132,8 @@ fn take_step(world: &mut World, random: &mut StdRng) {
     }
 }
 
+/// Changes many kinds of services and their nodes at random. `plan_and_verify` compares each plan with that of a new
+/// planner.
 #[test]
 fn incremental_plans_equal_complete_ones() {
     for seed in seeds(SEEDS) {
@@ -162,14 +166,20 @@ fn waiting_services_are_only_planned_when_something_could_help_them() {
             Some(Resources { memory_bytes: ByteSize(gigabytes << 30), ..Resources::default() });
         try_execute(world, Command::CreateService { application: None, spec });
     };
+
+    // The node has no room for any of the 20 services that need 5 GB.
     create(&mut world, "large".into(), 6);
     (0..20).for_each(|number| create(&mut world, format!("waiting{number}"), 5));
     world.settle();
+
+    // Neither a new service nor an irrelevant change of the node causes a plan for them.
     create(&mut world, "small".into(), 1);
     assert_eq!(world.planner.count_affected(&world.tables, world.now), 1);
     world.settle();
     world.node(1, |node| node.description.disk.used = ByteSize(1));
     assert_eq!(world.planner.count_affected(&world.tables, world.now), 0);
+
+    // Free memory does.
     let id = world.tables.services.by_name("large").unwrap().id;
     try_execute(&mut world, Command::RemoveService { id });
     world.settle();
@@ -194,6 +204,7 @@ fn task_that_waits_for_an_address_causes_no_further_writes() {
     }
     try_execute(&mut world, Command::CreateService { application: None, spec });
     world.settle();
+    // The /29 has six host addresses. The gateway and the VIP take two.
     assert_eq!(world.running(), "n1:4");
     assert!(crate::services::orchestrator::plan(&world.tables, world.now, &mut TaskId::random).transaction.is_empty());
 }
