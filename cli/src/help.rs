@@ -6,6 +6,9 @@ mod examples;
 mod reference;
 #[cfg(test)]
 #[cfg(feature = "daemon")]
+mod remedies;
+#[cfg(test)]
+#[cfg(feature = "daemon")]
 mod rules;
 
 use std::fmt::Write as _;
@@ -20,8 +23,8 @@ const MAIN_OPTIONS: [&str; 3] = ["host", "context", "version"];
 
 /// The title of each group for applications and clusters, and its commands, most important first.
 const MAIN_GROUPS: [(&str, &str); 6] = [
-    ("Application", "up plan releases rollback down preview git route dns secret adopt"),
-    ("Everyday", "status why operation history dashboard logs exec restart port-forward"),
+    ("Application", "up plan releases rollback down preview git route dns secret registry adopt"),
+    ("Everyday", "status why operation history dashboard logs exec stop start restart port-forward"),
     ("Data", "volume backup restore recover"),
     ("Team", "user app alert audit-log"),
     ("Cluster", "init join node service settings rebalance upgrade context"),
@@ -32,10 +35,10 @@ const OTHER_GROUPS: [(&str, &str); 4] = [
     ("Swarm", "swarm stack network config schema"),
     (
         "Container",
-        "run ps create start stop cp stats top attach kill pause unpause update rm rename wait port diff export commit \
+        "run ps create cp stats top attach kill pause unpause update rm rename wait port diff export commit \
          container",
     ),
-    ("Image", "build images pull push tag rmi save load import search login logout registry image builder"),
+    ("Image", "build images pull push tag rmi save load import search login logout image builder"),
     ("Daemon", "daemon shutdown report uninstall system info events inspect version"),
 ];
 

@@ -78,7 +78,7 @@ enum Command {
     /// Move tasks away from the nodes that have more than their share
     Rebalance(commands::rebalance::RebalanceArgs),
     /// Show nodes, services, domains and problems
-    Status(output::OutputArg),
+    Status(commands::status::StatusArgs),
     /// Explain what is wrong, and what to do about it
     Why(commands::why::WhyArgs),
     /// List releases, crashes, lost nodes and other events
@@ -512,7 +512,7 @@ async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<E
         Command::FirstReachable { addresses } => commands::node::add::print_first_reachable(&addresses).await,
         Command::Init(args) => commands::init::init(client, args).await,
         Command::Join(args) => commands::init::join(client, args).await,
-        Command::Status(format) => commands::status::run(client, &format).await,
+        Command::Status(args) => commands::status::run(client, &args).await,
         Command::Why(args) => commands::why::run(client, args).await,
         Command::Rebalance(args) => commands::rebalance::run(client, args).await,
         Command::Dashboard(args) => commands::dashboard::run(client, args).await,

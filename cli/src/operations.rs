@@ -1,27 +1,77 @@
-//! Watches the operations on volumes and backups. The leader carries them out, so they continue
-//! without the client.
+//! Watches operations by their IDs. The leader carries them out, so they continue without the client.
+//!
+//! [`result`] works for all kinds. Operations on volumes and backups also have a list with the number of copied bytes.
 
 use std::time::Duration;
 
-use skep_api_types::volume_operation::{Started, VolumeOperation, VolumeOperationKind};
+use anyhow::{Context as _, bail};
+use skep_api_types::operation::{Operation, OperationState, Started};
+use skep_api_types::volume_operation::{VolumeOperation, VolumeOperationKind};
 use skep_model::volume_operation::Phase;
 
 use crate::client::{Client, escape};
 use crate::output::{bytes, escape_controls, print_line, print_prose};
 use crate::watcher::{Amount, DetachArg, Display, Watcher};
 
-const OPERATIONS_PATH: &str = "/skep/v1/operations";
+pub(crate) const OPERATIONS_PATH: &str = "/skep/v1/operations";
+const VOLUME_OPERATIONS_PATH: &str = "/skep/v1/volume-operations";
+
+/// Returns the operations whose ID starts with `id`, and their parts.
+pub(crate) async fn fetch(client: &Client, id: &str) -> anyhow::Result<Vec<Operation>> {
+    Ok(client.find(&format!("{OPERATIONS_PATH}?id={}", escape(id))).await?.unwrap_or_default())
+}
+
+/// Returns the operation `id` once it has ended, or `None` while it runs. It shows the progress on `display`, if there is one.
+pub(crate) async fn result(
+    client: &Client,
+    id: &str,
+    display: Option<&mut Display>,
+) -> anyhow::Result<Option<Operation>> {
+    let found = fetch(client, id).await?.into_iter().find(|operation| operation.id == id);
+    let operation = found.context("the cluster no longer knows the operation: see 'skep status'")?;
+    if operation.state.has_ended() {
+        return Ok(Some(operation));
+    }
+    if let Some(display) = display {
+        display.show(id, &format!("{}: {}", operation.title, operation.details));
+    }
+    Ok(None)
+}
+
+/// Fails unless an operation that has ended has succeeded.
+pub(crate) fn require_success(Operation { title, details, state, .. }: &Operation) -> anyhow::Result<()> {
+    match state {
+        OperationState::Succeeded => Ok(()),
+        OperationState::Cancelled => bail!(escape_controls(&format!("the {title} was cancelled {details}"))),
+        OperationState::Failed | OperationState::Queued | OperationState::Running => {
+            bail!(escape_controls(&format!("the {title} has failed: {details}")))
+        }
+    }
+}
+
+/// Shows the operation `id` and its parts until all have ended, and returns them.
+pub(crate) async fn await_family(client: &Client, id: &str) -> anyhow::Result<Vec<Operation>> {
+    Watcher::of_operation(id)
+        .run(async |display| {
+            let family = fetch(client, id).await?;
+            for operation in family.iter().filter(|operation| !operation.state.has_ended()) {
+                display.show(&operation.id, &format!("{}: {}", operation.title, operation.details));
+            }
+            Ok(family.iter().all(|operation| operation.state.has_ended()).then_some(family))
+        })
+        .await
+}
 
 impl DetachArg {
     /// Returns the operations of a batch once all have ended. With `--detach`, prints the ID of the
     /// batch and returns none.
     pub(crate) async fn watch(self, client: &Client, started: &Started) -> anyhow::Result<Vec<VolumeOperation>> {
         if self.detach {
-            return print_line(&started.batch).map(|()| Vec::new());
+            return print_line(&started.id).map(|()| Vec::new());
         }
-        Watcher::of_operation(&started.batch)
+        Watcher::of_operation(&started.id)
             .run(async |display| {
-                let operations = show_batch(client, display, &started.batch).await?;
+                let operations = show_batch(client, display, &started.id).await?;
                 anyhow::ensure!(!operations.is_empty(), "the cluster no longer knows the operation: see 'skep status'");
                 Ok(operations.iter().all(|operation| operation.phase.has_ended()).then_some(operations))
             })
@@ -111,7 +161,7 @@ pub(crate) async fn show_batch(
     batch: &str,
 ) -> anyhow::Result<Vec<VolumeOperation>> {
     let operations: Vec<VolumeOperation> =
-        client.find(&format!("{OPERATIONS_PATH}?batch={}", escape(batch))).await?.unwrap_or_default();
+        client.find(&format!("{VOLUME_OPERATIONS_PATH}?batch={}", escape(batch))).await?.unwrap_or_default();
     for operation in &operations {
         let Some(text) = describe_phase(operation) else { continue };
         let progress = operation.progress.unwrap_or_default();
@@ -134,7 +184,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let json = r#"[{"ID":"a","Batch":"a","Kind":"move","Volumes":["data"],"Phase":"failed",
             "Message":"full\u001b[2J","Node":"n2","Bytes":0,"Pause":0,"Progress":null,"Backups":[]}]"#;
-        let (client, started) = (connect(dir.path(), json, "unused"), Started { batch: "a".into() });
+        let (client, started) = (connect(dir.path(), json, "unused"), Started { id: "a".into() });
         let operations = DetachArg { detach: false }.watch(&client, &started).await.unwrap();
         assert_eq!(check(&operations).unwrap_err().to_string(), r"move of data failed: full\u{1b}[2J");
     }

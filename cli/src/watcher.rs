@@ -20,13 +20,10 @@ const OUTAGE_MAX: Duration = Duration::from_secs(120);
 /// The time after which a look counts as lost. A host that loses power closes no connection.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The message after `--detach`, for the commands that have no ID to print.
-pub(crate) const DETACHED: &str = "The cluster goes on by itself: see 'skep operation ls'.";
-
 /// The option of all commands that start operations.
 #[derive(Clone, Copy, clap::Args)]
 pub(crate) struct DetachArg {
-    /// Exit immediately instead of waiting for the result
+    /// Print the ID of the operation, instead of waiting for its result
     #[arg(short, long)]
     pub(crate) detach: bool,
 }
@@ -50,6 +47,11 @@ impl Watcher {
         Self::with_farewell(format!(
             "The operation continues in the cluster. To cancel it, run 'skep operation cancel {id:.12}'."
         ))
+    }
+
+    /// Watches an operation that cannot be cancelled.
+    pub(crate) fn of_final_operation(id: &str) -> Self {
+        Self::new(&format!("skep operation watch {id:.12}"))
     }
 
     pub(crate) const fn with_farewell(farewell: String) -> Self {

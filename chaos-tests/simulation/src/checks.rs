@@ -226,9 +226,9 @@ pub(crate) fn check_at_one_release(tables: &Tables) -> Result<(), String> {
         }
         // An application with a repository or a preview exists before its first release, and a preview after its last.
         let number = application.current;
-        let is_ending = application.preview.as_ref().is_some_and(|preview| preview.is_removing());
+        let is_ending = application.preview().is_some_and(|preview| preview.is_removing());
         if is_ending
-            || application.test_run.is_some()
+            || application.test_run().is_some()
             || number == 0 && applications::services_of(tables, application).next().is_none()
         {
             continue;

@@ -86,7 +86,7 @@ async fn push_and_check(cluster: &Cluster, repository: &Repository) -> Result<u6
             GitRunState::Succeeded(_) => image == Some(&format!("shop:{head}")),
             state => matches!(state, GitRunState::Failed(_)),
         };
-        (has_ended && tables.applications.iter().all(|it| it.preview.is_none())).then_some(())
+        (has_ended && tables.applications.iter().all(|it| it.preview().is_none())).then_some(())
     })
     .await?;
 
@@ -103,7 +103,7 @@ async fn wait_until(cluster: &Cluster, condition: impl Fn(&Tables) -> Option<()>
     while condition(&cluster.checks.tables()).is_none() {
         if Instant::now() > deadline {
             let tables = cluster.checks.tables();
-            let previews = tables.applications.iter().filter_map(|it| it.preview.as_ref()).count();
+            let previews = tables.applications.iter().filter_map(|it| it.preview()).count();
             let branches = tables.git_sources.iter().next().map(|source| &source.branches);
             return Err(format!("the cluster has not followed its repository: {previews} previews, {branches:?}"));
         }

@@ -25,6 +25,10 @@ pub(crate) struct Facts {
 }
 
 pub(crate) fn check(before: &Tables, after: &Tables, facts: &Facts, storage: &Storage) -> Result<(), String> {
+    let lost = OperationState::Ended(OperationResult::Failed(Operation::LOST_RESULT.to_owned()));
+    if let Some(header) = after.operations.iter().find(|header| header.state == lost) {
+        return Err(format!("the last step of the {} has stored no result", header.title));
+    }
     // With entries in between, a later operation may have undone the effect.
     if before.index + 1 != after.index {
         return Ok(());

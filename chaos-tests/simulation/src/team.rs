@@ -155,7 +155,7 @@ async fn await_idle(cluster: &Cluster) -> Result<(), String> {
 fn is_idle(tables: &Tables) -> bool {
     tables.volume_operations.iter().all(|operation| operation.phase.has_ended() || operation.is_automatic)
         && tables.applications.iter().all(|application| {
-            application.rollout.is_none() && application.test_run.is_none() && application.removal.is_none()
+            application.rollout.is_none() && application.test_run().is_none() && application.removal.is_none()
         })
         && tables.operations.iter().all(|header| header.has_ended())
         && tables.adoptions.iter().all(|adoption| adoption.phase.has_ended())

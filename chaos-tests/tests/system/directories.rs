@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use skep_chaos_tests::{CommandOutput, Host, LIMIT, TestCluster, program, require_root, wait_until};
 
-const OPERATIONS: &str = "http://skep/skep/v1/operations";
+const OPERATIONS: &str = "http://skep/skep/v1/volume-operations";
 
 /// Writes the Compose file of a service `db` with these mounts into the directory `name`. Returns the directory.
 fn write_project(host: &Host, name: &str, mounts: &str) -> PathBuf {

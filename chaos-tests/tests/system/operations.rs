@@ -25,7 +25,7 @@ fn restore_waits_for_a_deployment_and_the_next_one_migrates_again() {
     shop.write("compose.yaml", SHOP);
     shop.ok("export WAIT=0; V=1 skep up; skep backup init $PWD/../backups; skep backup now; V=2 skep up");
 
-    shop.ok("V=3 WAIT=999 skep up -d; skep operation ls --format '{{.ID}} {{.Title}}' | awk '/deployment/ {print $1}' >deployment");
+    shop.ok("V=3 WAIT=999 skep up -d | grep -o 'operation watch [0-9a-z]*' | cut -d ' ' -f 3 | grep . >deployment");
     shop.prints(
         "skep restore shop_data --from backup --yes --detach 2>&1 >restore",
         "shop has had release 2, release 3",
@@ -62,7 +62,9 @@ fn move_lets_a_migration_finish_and_a_drain_ends_with_its_tasks() {
     shop.awaits("skep operation ls", "waiting until job shop_");
     shop.ok("skep operation cancel $(cat move); skep rollback");
     shop.fails("V=3 WAIT=0 skep up", "of an earlier release still runs");
-    shop.ok("skep down");
+    shop.prints("skep status -p shop", "shop_db");
+    shop.fails("skep status -p shop_db", "shop_db");
+    shop.prints("skep operation watch $(skep down --detach | tail -n 1)", "The removal of shop has succeeded.");
 
     shop.ok(
         "skep service create -d --name slow --constraint node.hostname==n2 --stop-grace-period 3s busybox sleep 999",

@@ -12,7 +12,7 @@ use skep_chaos_tests::{CommandOutput, Host, LIMIT, TestCluster, require_root, wa
 const FOR_VIEWERS: &str = "GET /_ping, HEAD /_ping, GET /version, GET /info, GET /nodes, GET /nodes/x, GET /services, \
     GET /services/x, GET /services/x/logs, GET /tasks, GET /tasks/x, GET /tasks/x/logs, GET /networks, GET /networks/x, \
     GET /volumes, GET /applications, GET /applications/shop, GET /applications/shop/diff, GET /backups, POST /connection, \
-    POST /dashboard/links, GET /logs, GET /metrics, GET /operations, GET /all-operations, GET /problems, GET /resolve, GET /routes, \
+    POST /dashboard/links, GET /logs, GET /metrics, GET /operations, GET /volume-operations, GET /problems, GET /resolve, GET /routes, \
     GET /routes/ca, GET /routes/logs, GET /services/x/runs, GET /dns, GET /history, GET /logs/histogram, \
     GET /client, GET /git, GET /previews, GET /previews/x/settings";
 

@@ -181,8 +181,8 @@ async fn adopt(
         client.update(&format!("{}/volumes/create", docker::on_node(node)), &volume).await?;
     }
     add_deployment(client, &plan, &files.project, &options, Action::Deploy, &mut request).await?;
-    client.update(&path, &request).await?;
-    watch::until_adopted(client, name, args.wait).await?;
+    let started: skep_api_types::operation::Started = client.post_json(&path, &request).await?;
+    watch::until_adopted(client, name, &started.id, args.wait).await?;
     print_line(&files.next_step(name))
 }
 

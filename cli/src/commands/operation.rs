@@ -5,11 +5,8 @@ use serde::Serialize;
 use skep_api_types::operation::{Operation, OperationState};
 
 use crate::client::{Client, escape};
-use crate::operations::print_escaped;
+use crate::operations::{self, OPERATIONS_PATH, print_escaped};
 use crate::output::{OutputArg, escape_controls};
-use crate::watcher::Watcher;
-
-const PATH: &str = "/skep/v1/all-operations";
 
 #[derive(clap::Subcommand)]
 pub(crate) enum OperationCommand {
@@ -54,7 +51,7 @@ struct Row {
 }
 
 async fn list(client: &Client, all: bool, format: OutputArg) -> anyhow::Result<()> {
-    let mut operations: Vec<Operation> = client.get(PATH).await?;
+    let mut operations: Vec<Operation> = client.get(OPERATIONS_PATH).await?;
     operations.retain(|operation| all || !operation.state.has_ended());
     let row = |operation: &Operation| Row {
         id: format!("{:.12}", operation.id),
@@ -78,35 +75,25 @@ async fn list(client: &Client, all: bool, format: OutputArg) -> anyhow::Result<(
 /// Returns the operation whose ID starts with `prefix`, and its parts.
 async fn fetch(client: &Client, prefix: &str) -> anyhow::Result<Vec<Operation>> {
     anyhow::ensure!(!prefix.is_empty(), "the ID of the operation is empty");
-    let mut all: Vec<Operation> = client.find(PATH).await?.unwrap_or_default();
+    let all = operations::fetch(client, prefix).await?;
     let count = all.iter().filter(|operation| operation.id.starts_with(prefix)).count();
     anyhow::ensure!(count <= 1, "the IDs of several operations start with {prefix}");
-    all.retain(|operation| operation.parent.iter().chain([&operation.id]).any(|id| id.starts_with(prefix)));
     Ok(all)
 }
 
 async fn watch(client: &Client, id: &str) -> anyhow::Result<()> {
     // A host that is no manager would look like an outage.
     let is_unknown = fetch(client, id).await?.is_empty();
-    let ended = Watcher::of_operation(id)
-        .run(async |display| {
-            let family = fetch(client, id).await?;
-            for operation in family.iter().filter(|operation| !operation.state.has_ended()) {
-                display.show(&operation.id, &format!("{}: {}", operation.title, operation.details));
-            }
-            Ok(family.iter().all(|operation| operation.state.has_ended()).then_some(family))
-        })
-        .await?;
+    let ended = operations::await_family(client, id).await?;
     ended.first().with_context(|| match is_unknown {
         true => format!("there is no operation {id}: see 'skep operation ls --all'"),
         false => "the operation has ended, and its result is not kept: 'skep status' shows any problem".to_owned(),
     })?;
     let mut errors = Vec::new();
-    for Operation { title, details, state, .. } in ended {
-        match state {
-            OperationState::Succeeded => print_escaped(&format!("The {title} has succeeded."))?,
-            OperationState::Cancelled => errors.push(escape_controls(&format!("the {title} was cancelled {details}"))),
-            _ => errors.push(escape_controls(&format!("the {title} has failed: {details}"))),
+    for operation in &ended {
+        match operations::require_success(operation) {
+            Ok(()) => print_escaped(&format!("The {} has succeeded.", operation.title))?,
+            Err(error) => errors.push(error.to_string()),
         }
     }
     if !errors.is_empty() {
@@ -117,7 +104,7 @@ async fn watch(client: &Client, id: &str) -> anyhow::Result<()> {
 
 async fn cancel(client: &Client, id: &str) -> anyhow::Result<()> {
     let before = fetch(client, id).await?;
-    client.post(&format!("{PATH}/{}/cancel", escape(id))).await?;
+    client.post(&format!("{OPERATIONS_PATH}/{}/cancel", escape(id))).await?;
     let after = fetch(client, id).await?;
     for Operation { id, title, .. } in before.iter().filter(|operation| !operation.state.has_ended()) {
         print_escaped(&match after.iter().find(|operation| operation.id == *id && !operation.state.has_ended()) {

@@ -43,7 +43,7 @@ pub(crate) async fn run(client: &Client, args: PlanArgs) -> anyhow::Result<()> {
         if let Some(text) = otherwise.filter(|_| own.is_empty()) {
             print_consequence(Effect::Survives, text, "")?;
         }
-        own.into_iter().try_for_each(|it| print_consequence(it.effect, &it.text, &it.remedy))?;
+        own.into_iter().try_for_each(|it| print_consequence(it.effect, &it.text, &it.remedy.to_string()))?;
     }
     Ok(())
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use serde::Serialize;
 use skep_api_types::application::{Application, Report};
+use skep_api_types::operation::Started;
 use skep_api_types::preview::{DataGrant, Preview, PreviewRequest, Settings, SettingsRequest};
 use skep_model::SecretBytes;
 use skep_model::backup_test::{TestPhase, TestSpec};
@@ -21,8 +22,9 @@ use super::values::lifetime;
 use crate::client::{Client, escape, is_not_found};
 use crate::converge::release::{RolloutArgs, WaitOutcome, application_path, short_name};
 use crate::local_files::read_text;
+use crate::operations;
 use crate::output::{OutputArg, escape_controls, format_time, print_line, print_note, print_prose, print_warning};
-use crate::watcher::{DETACHED, DetachArg, Interrupted, Watcher};
+use crate::watcher::{DetachArg, Interrupted, Watcher};
 
 const PREVIEWS_PATH: &str = "/skep/v1/previews";
 /// How long the client waits for a removal. That takes longer while a node is down.
@@ -197,7 +199,8 @@ async fn deploy(client: &Client, args: &UpArgs, report: &mut Report) -> anyhow::
         up::submit_preview(client, project, options, args.build, interrupts, report).await?;
         if report.release == 0 {
             if args.rollout.detach {
-                return print_prose(DETACHED).map(|()| WaitOutcome::Detached);
+                return print_prose("The cluster prepares the data, and then deploys: see 'skep preview ls'.")
+                    .map(|()| WaitOutcome::Detached);
             }
             let prepared = await_data(client, &application).await?;
             report.release = prepared.release;
@@ -364,19 +367,29 @@ async fn list(client: &Client, format: OutputArg) -> anyhow::Result<()> {
 
 async fn remove(client: &Client, original: &str, name: String, wait: DetachArg) -> anyhow::Result<()> {
     let name = name_for(original, &name);
-    let application = application_name(original, &name);
     let request = PreviewRequest { name: name.clone(), ..PreviewRequest::default() };
-    match client.update(&path(original, "down"), &request).await {
+    let Started { id } = match client.post_json(&path(original, "down"), &request).await {
         // The job for a closed pull request must not fail because the preview has expired.
         Err(error) if is_not_found(&error) => {
             return print_prose(&format!("{original} has no preview {name}: there is nothing to remove."));
         }
         result => result?,
+    };
+    if wait.detach {
+        return print_line(&id);
     }
 
-    if wait.detach || !await_removal(client, &application).await? {
+    let deadline = Instant::now() + REMOVAL_TIMEOUT;
+    let ended = Watcher::of_final_operation(&id)
+        .run(async |_| {
+            let ended = operations::result(client, &id, None).await?;
+            Ok((ended.is_some() || Instant::now() >= deadline).then_some(ended))
+        })
+        .await?;
+    let Some(ended) = ended else {
         return print_prose("The removal continues in the cluster. 'skep preview ls' shows it.");
-    }
+    };
+    operations::require_success(&ended)?;
     print_prose(&format!("Removed preview {name} of {original}, with its data."))
 }
 

@@ -1,14 +1,12 @@
 //! `skep rebalance`: shows the moves that the cluster has chosen, starts them, and waits for them.
 
-use std::collections::BTreeSet;
-
+use hyper::Method;
 use skep_api_types::node::RebalancingPlan;
-use skep_api_types::service::Service;
-use skep_model::service::UpdateObstacle;
+use skep_api_types::operation::Started;
 
-use crate::client::{Client, escape};
-use crate::output::{OutputArg, escape_controls, print_aligned, print_line, print_prose};
-use crate::watcher::Watcher;
+use crate::client::{Client, read_json};
+use crate::operations;
+use crate::output::{CollectedErrors, OutputArg, escape_controls, print_aligned, print_line, print_prose};
 
 const PATH: &str = "/skep/v1/rebalancing";
 /// Maximum number of services that are named for each reason to stay.
@@ -54,28 +52,17 @@ pub(crate) async fn run(client: &Client, args: RebalanceArgs) -> anyhow::Result<
     if args.dry_run {
         return Ok(());
     }
-    client.post(PATH).await?;
-    if args.detach {
-        return Ok(());
+    let Started { id } = read_json(client.send(Method::POST, PATH).await?).await?;
+    if id.is_empty() {
+        return print_line("The cluster has changed meanwhile, and nothing moves.");
+    } else if args.detach {
+        return print_line(&id);
     }
     print_prose("\nMoving the tasks. The cluster goes on if you press Ctrl-C.")?;
-    let mut failed = Vec::new();
-    for name in moves.iter().map(|it| it.service.as_str()).collect::<BTreeSet<_>>() {
-        let update = Watcher::new("skep operation ls")
-            .run(async |_| {
-                let service: Option<Service> = client.find(&format!("/services/{}", escape(name))).await?;
-                let update = service.and_then(|service| service.update_status).unwrap_or_default();
-                Ok(update.state.is_none_or(|state| !state.is_in_progress()).then_some(update))
-            })
-            .await?;
-        if update.obstacle == Some(UpdateObstacle::FailedMoves) {
-            failed.push(name);
-        }
+    let mut failures = CollectedErrors::default();
+    for update in operations::await_family(client, &id).await? {
+        failures.record(operations::require_success(&update));
     }
-    anyhow::ensure!(
-        failed.is_empty(),
-        "new tasks of {} have failed, so the others stay: see 'skep why'",
-        failed.join(", ")
-    );
+    failures.finish()?;
     print_line("The tasks have moved.")
 }

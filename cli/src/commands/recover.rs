@@ -7,7 +7,7 @@ use std::io::IsTerminal as _;
 use skep_api_types::backup::{
     AdoptionRequest, BackedUpCluster, BackupList, ClusterRestoreRequest, ClusterRestoreSummary,
 };
-use skep_api_types::volume_operation::Started;
+use skep_api_types::operation::Started;
 use skep_model::SecretBytes;
 
 use self::clusters::{DRILL_LIMITS, PurposeArgs};
@@ -85,7 +85,7 @@ async fn restore_cluster(client: &Client, target: &str, args: &RecoverArgs) -> a
             "this cluster is a drill: it {DRILL_LIMITS}. If the original is gone for good, run 'skep recover --take-over'"
         ));
     }
-    if summary.batch.is_empty() { Ok(()) } else { watch(client, args.wait, &Started { batch: summary.batch }).await }
+    if summary.batch.is_empty() { Ok(()) } else { watch(client, args.wait, &Started { id: summary.batch }).await }
 }
 
 fn ask_for_key() -> anyhow::Result<String> {

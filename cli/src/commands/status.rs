@@ -9,11 +9,14 @@ use skep_api_types::service::Service;
 use skep_api_types::system::Info;
 use skep_api_types::task::Task;
 use skep_model::managed_volume::CopyState;
+use skep_model::owner::NAMESPACE_LABEL;
 use skep_model::route::Route;
 use skep_model::{Availability, TaskState};
 
+use super::selection::ApplicationArg;
 use super::volume::copies::{VOLUMES_PATH, node_names};
-use crate::client::Client;
+use crate::client::{Client, escape, is_forbidden, is_not_found};
+use crate::converge::release::application_path;
 use crate::output::{OutputArg, escape_controls, format_time, print_aligned, print_line, print_prose, time_since};
 
 /// A cluster with more of any of these only gets a summary.
@@ -22,6 +25,15 @@ const SERVICES_MAX: u64 = 100;
 const TASKS_MAX: u64 = 2000;
 /// Maximum number of problems that are shown.
 const PROBLEMS_MAX: usize = 25;
+
+#[derive(clap::Args)]
+#[command(mut_arg("project_name", |name| name.help("Only show this application")))]
+pub(crate) struct StatusArgs {
+    #[command(flatten)]
+    format: OutputArg,
+    #[command(flatten)]
+    application: ApplicationArg,
+}
 
 /// The output for programs.
 #[derive(serde::Serialize)]
@@ -47,26 +59,57 @@ struct ServiceSummary {
 }
 
 impl Status {
-    async fn fetch(client: &Client) -> anyhow::Result<Self> {
+    async fn fetch(client: &Client, application: Option<&str>) -> anyhow::Result<Self> {
         let summarize = |service: Service| ServiceSummary {
             routes: service.spec.routes.iter().map(Route::url).collect(),
             name: service.spec.name,
             tasks: service.service_status,
             is_stopped: service.stopped,
         };
+        let explanation = explanation(client, application).await?;
+        let services = services(client, application).await?;
+        let mut repositories = super::git::list(client).await?;
+        repositories.retain(|repository| application.is_none_or(|name| repository.application == name));
         Ok(Self {
-            explanation: client.get("/skep/v1/problems?survival=1").await?,
+            explanation,
             nodes: client.get("/nodes").await?,
-            services: client.get::<Vec<Service>>("/services?status=true").await?.into_iter().map(summarize).collect(),
-            volumes: client.get::<ManagedVolumeList>(VOLUMES_PATH).await?.volumes,
-            repositories: super::git::list(client).await?,
+            volumes: volumes(client, application.map(|_| &services[..])).await?,
+            services: services.into_iter().map(summarize).collect(),
+            repositories,
         })
     }
 }
 
-pub(crate) async fn run(client: &Client, format: &OutputArg) -> anyhow::Result<()> {
+async fn explanation(client: &Client, application: Option<&str>) -> anyhow::Result<Explanation> {
+    let query = application.map_or_else(|| "survival=1".to_owned(), |name| format!("subject={}", escape(name)));
+    client.get(&format!("/skep/v1/problems?{query}")).await
+}
+
+async fn services(client: &Client, application: Option<&str>) -> anyhow::Result<Vec<Service>> {
+    let mut services: Vec<Service> = client.get("/services?status=true").await?;
+    if let Some(name) = application {
+        // This fails for the name of a service or a node, which `explanation` would accept.
+        client.require_exists(&application_path(name)).await?;
+        services.retain(|service| service.spec.labels.get(NAMESPACE_LABEL).is_some_and(|owner| owner == name));
+    }
+    services.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));
+    Ok(services)
+}
+
+/// Returns the volumes of these services, or all volumes.
+async fn volumes(client: &Client, users: Option<&[Service]>) -> anyhow::Result<Vec<ManagedVolume>> {
+    let ManagedVolumeList { mut volumes, .. } = client.find(VOLUMES_PATH).await?.unwrap_or_default();
+    if let Some(users) = users {
+        volumes.retain(|volume| users.iter().any(|service| volume.services.contains(&service.spec.name)));
+    }
+    Ok(volumes)
+}
+
+pub(crate) async fn run(client: &Client, StatusArgs { format, application }: &StatusArgs) -> anyhow::Result<()> {
+    let application = application.given()?;
+    let application = application.as_deref();
     if !format.is_for_people() {
-        return format.print(&Status::fetch(client).await?);
+        return format.print(&Status::fetch(client, application).await?);
     }
     let info: Info = client.get("/info").await?;
     match info.swarm.local_node_state.as_str() {
@@ -89,17 +132,16 @@ pub(crate) async fn run(client: &Client, format: &OutputArg) -> anyhow::Result<(
             ));
         }
     }
-    let Explanation { mut problems, notes, totals, survival, .. } =
-        match client.get("/skep/v1/problems?survival=1").await {
-            Ok(explanation) => explanation,
-            Err(error) if crate::client::is_forbidden(&error) => return Err(error),
-            Err(error) => return print_without_quorum(&info, &error),
-        };
+    let Explanation { mut problems, notes, totals, survival, .. } = match explanation(client, application).await {
+        Ok(explanation) => explanation,
+        Err(error) if is_forbidden(&error) || is_not_found(&error) => return Err(error),
+        Err(error) => return print_without_quorum(&info, &error),
+    };
     match totals.filter(|it| it.nodes > NODES_MAX || it.services > SERVICES_MAX || it.desired_tasks > TASKS_MAX) {
         Some(totals) => print_totals(totals)?,
-        None => print_tables(client, &info.swarm.node_id).await?,
+        None => print_tables(client, &info.swarm.node_id, application).await?,
     }
-    super::git::print_summary(client).await?;
+    super::git::print_summary(client, application).await?;
     if let Some(survival) = survival {
         print_line("")?;
         print_prose(&escape_controls(&survival))?;
@@ -120,19 +162,19 @@ fn print_totals(totals: ClusterTotals) -> anyhow::Result<()> {
     print_line("\n'skep node ls' and 'skep service ls' list them.")
 }
 
-async fn print_tables(client: &Client, local_id: &str) -> anyhow::Result<()> {
+async fn print_tables(client: &Client, local_id: &str, application: Option<&str>) -> anyhow::Result<()> {
     let mut nodes: Vec<Node> = client.get("/nodes").await?;
-    let mut services: Vec<Service> = client.get("/services?status=true").await?;
-    let tasks: Vec<Task> = client.get("/tasks").await?;
     nodes.sort_by(|a, b| a.description.hostname.cmp(&b.description.hostname));
-    services.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));
+    let services = services(client, application).await?;
+    let mut tasks: Vec<Task> = client.get("/tasks").await?;
+    tasks.retain(|task| application.is_none() || services.iter().any(|service| service.id == task.service_id));
+
     print_nodes(&nodes, &services, &tasks, local_id)?;
     if !services.is_empty() {
         print_line("")?;
         print_services(&services, &nodes, &tasks)?;
     }
-    let volumes: ManagedVolumeList = client.find(VOLUMES_PATH).await?.unwrap_or_default();
-    print_standby_copies(&volumes.volumes)
+    print_standby_copies(&volumes(client, application.map(|_| &services[..])).await?)
 }
 
 /// Prints the daemon's explanation and the managers' addresses when this manager has no leader.

@@ -33,7 +33,7 @@ use crate::converge::release::{self, RolloutArgs, WaitOutcome, application_path,
 use crate::local_files::LocalFiles;
 use crate::operations::print_escaped;
 use crate::output::{print_error, print_line, print_prose, print_warning};
-use crate::watcher::{DETACHED, DetachArg, Interrupted};
+use crate::watcher::{DetachArg, Interrupted};
 
 const GIT_HINT: &str = "commit the value in .env, after 'skep secret seal' if it is secret";
 const DOWN_BY_NAME_HINT: &str = "hint: 'skep down -p NAME' needs no Compose file. 'skep stack ls' lists the names.";
@@ -417,9 +417,9 @@ pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<
     let question = removal_question(&deleted, &with_copies, &purged);
     confirm(args.yes || question.is_empty(), &question)?;
     let watch = TrashWatch::of(&known);
-    removal::remove(client, &application, &deleted, args.wait.detach).await?;
+    let operation = removal::remove(client, &application, &deleted, args.wait.detach).await?;
     if args.wait.detach {
-        return print_prose(DETACHED);
+        return print_line(&operation);
     }
     if !purged.is_empty() {
         let request = RemoveRequest { volumes: Vec::from_iter(purged), trash: true, ..RemoveRequest::default() };

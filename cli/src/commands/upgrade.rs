@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, ensure};
 use skep_api_types::node::{Node, RebootStatus, UpgradeRequest};
+use skep_api_types::operation::Started;
 use skep_api_types::swarm::Swarm;
 use skep_api_types::system::Info;
-use skep_api_types::volume_operation::Started;
 use skep_model::ClusterVersion;
 use skep_model::reboot::PREVIOUS;
 
@@ -112,7 +112,7 @@ fn digests(args: &BinaryArgs, nodes: &[Node]) -> anyhow::Result<BTreeMap<String,
 }
 
 async fn start(client: &Client, binaries: BTreeMap<String, String>, wait: DetachArg) -> anyhow::Result<()> {
-    let Started { batch } = client.post_json("/skep/v1/upgrade", &UpgradeRequest { binaries }).await?;
+    let Started { id: batch } = client.post_json("/skep/v1/upgrade", &UpgradeRequest { binaries }).await?;
     if wait.detach { print_line(&batch) } else { reboot::watch(client, &batch).await }
 }
 

@@ -37,7 +37,12 @@ pub(crate) async fn wait(
 ) -> anyhow::Result<WaitOutcome> {
     let farewell = format!("The cluster continues with release {number}. 'skep releases -p {name}' shows the result.");
     if args.detach {
-        return print_prose(&farewell).map(|()| WaitOutcome::Detached);
+        let application: Application = client.get(&application_path(name)).await?;
+        let id = &application.release(number).with_context(|| format!("application {name} was removed"))?.operation;
+        print_prose(&format!(
+            "The cluster continues with release {number}. To wait for it, run 'skep operation watch {id:.12}'."
+        ))?;
+        return Ok(WaitOutcome::Detached);
     }
     let mut view = ReleaseView::default();
     let look = async |display: &mut Display| {
@@ -190,7 +195,7 @@ fn describe_failure(application: &Application, number: u64, failure: &ReleaseFai
     lines.push(escape_controls(&state));
     lines.extend(failure.notes.iter().map(|sentence| escape_controls(sentence)));
     if has_good_release && (failure.rollback != AutomaticRollback::Whole || failure.rollback_error.is_some()) {
-        lines.push(failure.advice(name));
+        lines.push(failure.advice(name).to_string());
     }
     lines.join("\n")
 }

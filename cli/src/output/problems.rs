@@ -24,7 +24,9 @@ pub(crate) fn details(problem: &Problem) -> Vec<String> {
         lines.push("    the log ends with:".to_owned());
     }
     lines.extend(problem.log.iter().map(|line| format!("    | {}", escape_controls(&line.replace('\t', " ")))));
-    lines.extend(wrapped("  Remedy: ", &problem.remedy).filter(|_| !problem.remedy.is_empty()));
+    for (index, step) in problem.remedy.steps.iter().enumerate() {
+        lines.extend(wrapped(if index == 0 { "  Remedy: " } else { "          " }, &step.to_string()));
+    }
     lines
 }
 

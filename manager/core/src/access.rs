@@ -207,14 +207,14 @@ pub fn check_change(tables: &Tables, user: &User, owner: Owner, subject: &str) -
     };
     let name = &application.name;
     // Its volumes still have personal data, and its services have the secrets of the original.
-    if application.test_run.is_some() {
+    if application.test_run().is_some() {
         return Err(format!("only admins have access to {name} while its data is prepared"));
     }
-    if let Some(reason) = application.preview.as_ref().and_then(|preview| preview.stop_reason.as_ref()) {
+    if let Some(reason) = application.preview().and_then(|preview| preview.stop_reason.as_ref()) {
         return Err(format!("{name} was stopped: {reason}"));
     }
     // The next attempt would meet whatever a deployer has left there.
-    if application.preview.as_ref().is_some_and(|preview| matches!(preview.data, PreviewData::Failed(_))) {
+    if application.preview().is_some_and(|preview| matches!(preview.data, PreviewData::Failed(_))) {
         return Err(format!("{name} has not got its data: run 'skep preview up' again"));
     }
     if application.trust == Trust::Confined {

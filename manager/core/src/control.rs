@@ -154,7 +154,7 @@ pub enum Command {
         force: bool,
     },
     /// Drains a node, and lets the leader remove it. See [`RemovalRequest`] for the fields. The outcome is the ID of
-    /// the drain, unless the removal is forced and moves nothing.
+    /// the operation.
     StartNodeRemoval {
         id: NodeId,
         force: bool,
@@ -180,7 +180,7 @@ pub enum Command {
         to: Option<u64>,
         options: RolloutOptions,
     },
-    /// Removes an application, and deletes these volumes of it.
+    /// Removes an application, and deletes these volumes of it. The outcome is the ID of the operation.
     RemoveApplication {
         name: String,
         volumes: BTreeSet<String>,
@@ -466,13 +466,8 @@ pub fn change(
 
     operations::admit_command(tables, &mut transaction, &operations::running(tables), &operations::running(&after))?;
     let user = principal.user().and_then(|id| tables.users.get(id));
-    operations::record_command(
-        tables,
-        &after,
-        &mut transaction,
-        user.map_or("root", |user| &user.spec.name),
-        cancelled,
-    );
+    let author = operations::Author::User { name: user.map_or("root", |user| &user.spec.name), cancels: cancelled };
+    operations::record_changes(tables, &after, &mut transaction, author);
     Ok((transaction, outcome))
 }
 
@@ -601,8 +596,8 @@ fn apply(
         Command::BackupTarget { command } => managed_volumes::target_commands::execute(draft, new, command),
         Command::BackupTest { application, command } => backup_tests::execute(draft, new, &application, command),
         Command::Adopt { request } => adoptions::start(draft, AdoptionId::from_u128(new), &request),
-        Command::UndoAdoption { application } => adoptions::undo(draft, &application).map(|()| Outcome::Done),
-        Command::RemoveApplication { name, volumes } => remove_application(draft, &name, volumes),
+        Command::UndoAdoption { application } => adoptions::undo(draft, &application),
+        Command::RemoveApplication { name, volumes } => remove_application(draft, new, &name, volumes),
         Command::Preview { application, command } => previews::execute(draft, new, &application, command),
         Command::Git { application, command } => git::execute(draft, new, &application, command),
         Command::ReportGit { source, report } => git::report(draft, source, report),
@@ -642,9 +637,14 @@ fn update_service(
     services::restart_dependents(draft, before.owner).map(|_| outcome)
 }
 
-fn remove_application(draft: &mut Draft<'_>, name: &str, volumes: BTreeSet<String>) -> Result<Outcome, ControlError> {
-    if let Some(preview) = draft.base().applications.by_name(name).filter(|found| found.preview.is_some()) {
-        return previews::start_removal(draft, preview).map(|()| Outcome::Done);
+fn remove_application(
+    draft: &mut Draft<'_>,
+    new: u128,
+    name: &str,
+    volumes: BTreeSet<String>,
+) -> Result<Outcome, ControlError> {
+    if let Some(preview) = draft.base().applications.by_name(name).filter(|found| found.preview().is_some()) {
+        return previews::down(draft, preview);
     }
     // A queued restore would bring a volume back.
     for operation in managed_volumes::unfinished(draft.base()).filter(|operation| operation.blocker.is_some()) {
@@ -654,7 +654,7 @@ fn remove_application(draft: &mut Draft<'_>, name: &str, volumes: BTreeSet<Strin
     }
     git::pause(draft, name, "the application was removed".to_owned())?;
     risks::mounts::forget_dropped_mounts(draft, name)?;
-    draft.change(|tables, tx| removal::start(tables, tx, name, volumes))
+    draft.change(|tables, tx| removal::start(tables, tx, new, name, volumes))
 }
 
 /// Fills the transaction for any other command.
@@ -694,7 +694,9 @@ fn fill(
         Command::RemoveNode { id, force } => node::remove(tables, tx, id, force),
         Command::StartNodeRemoval { id, force, timeout, requested_on, move_volumes, protects_data } => {
             let log_handover = node::first_log_handover(tables, id);
-            let request = RemovalRequest { force, started: now, timeout, requested_on, log_handover, protects_data };
+            let operation = skep_model::OperationId::from_u128(new);
+            let request =
+                RemovalRequest { operation, force, started: now, timeout, requested_on, log_handover, protects_data };
             node::start_removal(tables, tx, new, id, request, move_volumes)
         }
         Command::BalanceManagers { requested_on } => {
@@ -724,7 +726,7 @@ fn fill(
         Command::SetDashboardRoute { route } => routes::set_dashboard(tables, tx, route.map(|route| *route)),
         Command::RetryCertificate { host } => certificates::retry(tables, tx, &host),
         Command::Alerts { command } => alerts::execute(tables, tx, new, command),
-        Command::Rebalance => rebalance::start(tables, tx),
+        Command::Rebalance => Ok(rebalance::start(tables, tx, new)),
         Command::Autoscale { loads } => Ok(autoscaling::scale(tables, tx, &loads)),
         Command::EndLogHandover { id, error } => Ok(node::end_log_handover(tables, tx, id, error)),
         Command::ReportTraffic { routes } => Ok(route_errors::observe(tables, tx, &routes)),

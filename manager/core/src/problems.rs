@@ -29,6 +29,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_model::list::shortened;
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
+use skep_model::remedy::Remedy;
 use skep_model::{NodeState, Timestamp};
 use skep_tables::{Key, Tables};
 
@@ -38,7 +39,7 @@ use crate::routes::{self, dns, floating_ip};
 
 pub use backups::backup_notes;
 pub use conditions::of_condition;
-pub use effect::{Effect, effect};
+pub use effect::{Effect, effect, sort};
 pub use failures::interruption_note;
 pub(crate) use failures::of_failed_task;
 pub use nodes::{network_problems, single_point_of_failure};
@@ -95,8 +96,10 @@ fn current(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Pr
             format!("the leader's work on {name} is stuck"),
         );
         problems.push(
-            problem
-                .with_remedy("Read the log of the leader's daemon. Restart that daemon to let another manager lead."),
+            problem.with_remedy(
+                Remedy::run("Read the leader's log on its host", "journalctl -u skep")
+                    .and(Remedy::say("Restart that daemon to let another manager lead")),
+            ),
         );
     }
     problems.extend(crate::access::registry_logins::problems(tables));
@@ -111,7 +114,7 @@ fn current(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Pr
             ProblemKind::Delivery,
             format!("cannot send alerts to {name}"),
         );
-        problems.push(problem.with_remedy(format!("Check the receiver with 'skep alert test {name}'.")));
+        problems.push(problem.with_remedy(Remedy::run("Check the receiver", format!("skep alert test {name}"))));
     }
     for adoption in tables.adoptions.iter().filter(|adoption| !adoption.obstacle.is_empty()) {
         let name = &adoption.application;
@@ -120,7 +123,7 @@ fn current(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Pr
             ProblemKind::Adoption(name.clone()),
             format!("the move of {name} between Docker and Skep waits"),
         );
-        problems.push(problem.with_remedy("It goes on once Skep and Docker run on that node.".to_owned()));
+        problems.push(problem.with_remedy(Remedy::say("Make sure that Skep and Docker run on that node")));
     }
     problems
 }
@@ -133,9 +136,9 @@ fn of_certificates(tables: &Tables, now: Timestamp) -> impl Iterator<Item = Prob
         let status = certificates::status(tables, route, now);
         if !status.problem.is_empty() {
             let remedy = match status.source {
-                CertificateSource::Acme => "Check the DNS records of the host, and its ports 80 and 443.",
-                CertificateSource::ClusterCa => "Read the log of the leader's daemon.",
-                CertificateSource::Secret => "Put a valid certificate into the secret, and deploy it.",
+                CertificateSource::Acme => Remedy::say("Check the DNS records of the host, and its ports 80 and 443"),
+                CertificateSource::ClusterCa => Remedy::run("Read the leader's log on its host", "journalctl -u skep"),
+                CertificateSource::Secret => Remedy::say("Put a valid certificate into the secret, and deploy it"),
             };
             let title = format!("{host} needs a new certificate");
             let subject = ProblemSubject::Host(host.to_owned());

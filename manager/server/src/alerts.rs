@@ -16,6 +16,7 @@ use skep_manager_core::problems::alerts::{Message, Observations};
 use skep_model::alert::{AlertFormat, OpenAlert, ReceiverSpec};
 use skep_model::condition::ConditionKind;
 use skep_model::problem::{Problem, ProblemKey, ProblemKind, ProblemSubject};
+use skep_model::remedy::Remedy;
 use skep_model::{AlertReceiver, AlertReceiverId, Timestamp, with_causes};
 use skep_raft_store::{Tables, Transaction};
 use tokio::time::Instant;
@@ -109,7 +110,10 @@ impl Watcher<'_> {
         let title = format!("manager {name} has no quorum");
         let problem =
             Problem::new("it does not reach a majority of the managers, so it cannot change or repair anything")
-                .with_remedy(format!("Bring the other managers back. 'skep status' on {name} shows the details."));
+                .with_remedy(
+                    Remedy::say("Bring the other managers back")
+                        .and(Remedy::run(format!("See the details on {name}"), "skep status")),
+                );
         Some(Problem {
             evidence: vec![error?],
             node: name,

@@ -232,7 +232,10 @@ pub(crate) async fn write(store: &Store, transaction: Transaction) -> Result<(),
     let mut len = 0;
     for action in transaction.actions {
         let action_len = encoding::encode(&action).len();
-        if part.actions.len() == ACTIONS_PER_ENTRY_MAX || (len + action_len > ENTRY_LEN_MAX && !part.is_empty()) {
+        let is_full =
+            part.actions.len() >= ACTIONS_PER_ENTRY_MAX || (len + action_len > ENTRY_LEN_MAX && !part.is_empty());
+        // The result of an update follows its service, and must be in the same entry.
+        if is_full && !matches!(action.key(), skep_model::ObjectKey::Operation(_)) {
             store.propose(&std::mem::replace(&mut part, Transaction::new(transaction.at))).await?;
             len = 0;
         }

@@ -5,6 +5,8 @@
 
 use std::time::{Duration, SystemTime};
 
+use skep_manager_core::operations;
+use skep_model::operation::OperationResult;
 use skep_model::{NodeId, NodeRole, Timestamp, with_causes};
 use skep_raft_store::{Key, ProposeError, Store, Tables, Transaction, UpdateError};
 
@@ -63,6 +65,7 @@ async fn release(store: &Store, id: NodeId, raft_id: u64) -> Result<(), ProposeE
     let cleared = store.update(|tables| {
         let mut transaction = Transaction::new(Timestamp::from_system(SystemTime::now()));
         if let Some(node) = tables.nodes.get(id) {
+            operations::end(tables, &mut transaction, operations::demotion_id(node), OperationResult::Succeeded);
             let mut node = (**node).clone();
             node.raft = None;
             transaction.update(node);

@@ -4,6 +4,8 @@
 use std::convert::Infallible;
 use std::time::SystemTime;
 
+use skep_manager_core::operations;
+use skep_model::operation::OperationResult;
 use skep_model::{Cluster, SecretBytes, Timestamp, with_causes};
 use skep_pki::{CaDigest, IssuerInfo, JoinToken};
 use skep_raft_store::{Store, Tables, Transaction, UpdateError};
@@ -17,6 +19,7 @@ pub(crate) async fn complete_ca_rotation(store: &Store) -> Result<(), UpdateErro
         let mut transaction = Transaction::new(Timestamp::from_system(SystemTime::now()));
         if let Some(cluster) = completed(tables) {
             tracing::info!(root = %CaDigest::from_pem(&cluster.root_ca.certificate_pem), "rotated the root CA of the cluster");
+            operations::end(tables, &mut transaction, operations::rotation_id(&cluster.root_ca), OperationResult::Succeeded);
             transaction.update(cluster);
         }
         Ok((transaction, ()))

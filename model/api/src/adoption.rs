@@ -70,6 +70,8 @@ pub struct PlannedCopy {
 pub struct Adoption {
     #[serde(rename = "ID")]
     pub id: String,
+    /// The ID of the operation that moves it, or has last moved it.
+    pub operation: String,
     pub application: String,
     pub phase: AdoptionPhase,
     /// The reason why the phase cannot end yet.

@@ -344,6 +344,8 @@ pub struct Application {
 #[serde(rename_all = "PascalCase", default)]
 pub struct Release {
     pub number: u64,
+    /// The ID of the operation that deploys it.
+    pub operation: String,
     pub created_at: Timestamp,
     pub origin: Origin,
     pub reason: ReleaseReason,

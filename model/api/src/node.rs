@@ -95,8 +95,9 @@ pub struct DrainRequest {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct DrainStarted {
-    /// The ID of the drain. Empty if a removal does not wait for one.
-    pub batch: String,
+    /// The ID of the operation.
+    #[serde(rename = "ID")]
+    pub id: String,
     /// A sentence for each service that will pause, or cannot move.
     pub warnings: Vec<String>,
 }

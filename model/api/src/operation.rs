@@ -4,6 +4,16 @@ use serde::{Deserialize, Serialize};
 use skep_model::Timestamp;
 use skep_model::operation::OperationKind;
 
+/// The response to a command that starts operations.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Started {
+    /// The ID of the operation, or the parent of several. Empty if there was nothing to do.
+    #[serde(rename = "ID")]
+    pub id: String,
+}
+
 /// Work of several steps that the cluster carries out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -14,6 +24,8 @@ pub struct Operation {
     /// The ID of the operation that this one is a part of.
     pub parent: Option<String>,
     pub kind: OperationKind,
+    /// The kind and the ID of the object that it changes, such as "node 2sd1…".
+    pub subject: String,
     /// A name for people, such as "restore of shop_data".
     pub title: String,
     pub application: Option<String>,

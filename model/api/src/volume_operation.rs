@@ -7,15 +7,6 @@ use skep_model::work::Progress;
 
 use crate::backup::Backup;
 
-/// The response to a command that starts operations.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "PascalCase", default)]
-pub struct Started {
-    /// The ID that the command's operations share. Empty if the command has none.
-    pub batch: String,
-}
-
 /// An operation and its progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

@@ -19,6 +19,7 @@ use crate::owner::{ApplicationId, Grants, Owner, Trust};
 use crate::preview::{Preview, PreviewSettings};
 use crate::project::UsedValues;
 use crate::registry_login::RegistryLogin;
+use crate::remedy::Remedy;
 use crate::risk::Risk;
 use crate::task::Slot;
 use crate::units::Nanos;
@@ -43,6 +44,7 @@ pub struct Application {
     pub id: ApplicationId,
     pub meta: Meta,
     pub name: String,
+    pub kind: ApplicationKind,
     pub trust: Trust,
     pub grants: Grants,
     /// The number of the release that the services run, or are being updated to. Zero if there is no release,
@@ -57,14 +59,7 @@ pub struct Application {
     pub removal: Option<Removal>,
     /// The [`Project::id`](crate::project::Project::id) of an admin's last deployment that had one.
     pub project_id: String,
-    /// The original, if this is a temporary copy of another application. Such a copy has no backups and no
-    /// problems, and its data is deleted with it.
-    pub copy_of: Option<ApplicationId>,
-    /// The test for which this copy exists, or the preparation of a preview's data.
-    pub test_run: Option<TestRun>,
     pub backup_tests: BackupTests,
-    /// Present if this copy is a preview.
-    pub preview: Option<Preview>,
     /// Present if an admin has allowed previews of this application.
     pub preview_settings: Option<PreviewSettings>,
     pub host_names: HostNames,
@@ -89,6 +84,7 @@ impl Application {
             id: ApplicationId::random(),
             meta: Meta::default(),
             name: name.to_owned(),
+            kind: ApplicationKind::Regular,
             trust: Trust::Confined,
             grants: Grants::default(),
             current: 0,
@@ -96,10 +92,7 @@ impl Application {
             probations: Vec::new(),
             removal: None,
             project_id: String::new(),
-            copy_of: None,
-            test_run: None,
             backup_tests: BackupTests::default(),
-            preview: None,
             preview_settings: None,
             images: Vec::new(),
             registry_logins: Vec::new(),
@@ -116,6 +109,79 @@ impl Application {
     pub const fn owner(&self) -> Owner {
         Owner::Application(self.id)
     }
+
+    /// Returns the application of which this one is a temporary copy.
+    #[must_use]
+    pub const fn original(&self) -> Option<ApplicationId> {
+        match self.kind {
+            ApplicationKind::Regular => None,
+            ApplicationKind::BackupTest { original, .. } | ApplicationKind::Preview { original, .. } => Some(original),
+        }
+    }
+
+    #[must_use]
+    pub const fn preview(&self) -> Option<&Preview> {
+        match &self.kind {
+            ApplicationKind::Preview { preview, .. } => Some(preview),
+            ApplicationKind::Regular | ApplicationKind::BackupTest { .. } => None,
+        }
+    }
+
+    pub const fn preview_mut(&mut self) -> Option<&mut Preview> {
+        match &mut self.kind {
+            ApplicationKind::Preview { preview, .. } => Some(preview),
+            ApplicationKind::Regular | ApplicationKind::BackupTest { .. } => None,
+        }
+    }
+
+    /// Returns this application with another state of its preview. Panics unless it is a preview.
+    #[must_use]
+    pub fn with_preview(&self, preview: Preview) -> Self {
+        let mut changed = self.clone();
+        *changed.preview_mut().expect("the application is a preview") = preview;
+        changed
+    }
+
+    /// Returns the run that restores backups into this application: a test, or the preparation of a preview's data.
+    #[must_use]
+    pub const fn test_run(&self) -> Option<&TestRun> {
+        match &self.kind {
+            ApplicationKind::Regular => None,
+            ApplicationKind::BackupTest { run, .. } => Some(run),
+            ApplicationKind::Preview { preparation, .. } => preparation.as_ref(),
+        }
+    }
+
+    /// Returns this application with another state of that run. Panics unless it is a temporary copy.
+    #[must_use]
+    pub fn with_test_run(&self, new: TestRun) -> Self {
+        let mut changed = self.clone();
+        match &mut changed.kind {
+            ApplicationKind::Regular => panic!("backups are only tested in a copy"),
+            ApplicationKind::BackupTest { run, .. } => *run = new,
+            ApplicationKind::Preview { preparation, .. } => *preparation = Some(new),
+        }
+        changed
+    }
+}
+
+/// The purpose of an application. All kinds but the first are temporary copies of an `original`. Such a copy has no backups
+/// and no problems, and its data is deleted with it.
+#[derive(Clone, Debug, PartialEq, Extensible)]
+#[expect(clippy::large_enum_variant, reason = "the store shares each application through an `Arc`")]
+pub enum ApplicationKind {
+    Regular,
+    /// A copy that exists for one test of the original's backups.
+    BackupTest {
+        original: ApplicationId,
+        run: TestRun,
+    },
+    Preview {
+        original: ApplicationId,
+        preview: Preview,
+        /// Present while the preview's data is restored and cleaned.
+        preparation: Option<TestRun>,
+    },
 }
 
 /// The host names of the containers whose services set none.
@@ -130,8 +196,9 @@ pub enum HostNames {
 }
 
 /// The request to remove an application.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
 pub struct Removal {
+    pub operation: crate::OperationId,
     /// The names of the volumes that the user has agreed to delete.
     pub volumes: BTreeSet<String>,
 }
@@ -382,15 +449,14 @@ pub enum AutomaticRollback {
 }
 
 impl ReleaseFailure {
-    /// Returns the sentences with the commands that go back and forward.
-    #[must_use]
-    pub fn advice(&self, application: &str) -> String {
-        let forward = "To go forward, fix the cause and run 'skep up'.";
-        match self.fallback {
-            Some(_) if self.rollback == AutomaticRollback::Whole && self.rollback_error.is_none() => forward.to_owned(),
-            Some(number) => format!("To go back completely, run 'skep rollback -p {application} {number}'. {forward}"),
-            None => format!("To go back, run 'skep rollback -p {application}'. {forward}"),
-        }
+    /// Returns the commands that go back and forward.
+    pub fn advice(&self, application: &str) -> Remedy {
+        let back = match self.fallback {
+            Some(_) if self.rollback == AutomaticRollback::Whole && self.rollback_error.is_none() => Remedy::default(),
+            Some(number) => Remedy::run("To go back completely", format!("skep rollback -p {application} {number}")),
+            None => Remedy::run("To go back", format!("skep rollback -p {application}")),
+        };
+        back.and(Remedy::run("To go forward, fix the cause, and deploy", "skep up"))
     }
 }
 

@@ -66,6 +66,25 @@ pub struct TestRun {
     pub omissions: Vec<String>,
     /// The task whose log may explain why the test has failed.
     pub failed_task: Option<TaskId>,
+    /// The result, from the phase `Removing` on. The operation ends with it once the copy is removed.
+    pub result: Option<crate::operation::OperationResult>,
+}
+
+impl TestRun {
+    /// Returns a run that has yet to choose its backups.
+    #[must_use]
+    pub const fn new(spec: TestSpec, now: Timestamp) -> Self {
+        let backup_time = Timestamp::NEVER;
+        Self {
+            spec,
+            phase: TestPhase::Restoring,
+            since: now,
+            backup_time,
+            omissions: Vec::new(),
+            failed_task: None,
+            result: None,
+        }
+    }
 }
 
 /// The phase of a [`TestRun`].

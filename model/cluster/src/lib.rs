@@ -62,6 +62,7 @@ pub mod proxy;
 pub mod readiness;
 pub mod reboot;
 pub mod registry_login;
+pub mod remedy;
 pub mod resources;
 pub mod risk;
 pub mod route;

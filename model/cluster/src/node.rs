@@ -359,6 +359,8 @@ pub enum NodeRemoval {
 
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]
 pub struct RemovalRequest {
+    /// The operation, which includes the drain before the removal.
+    pub operation: OperationId,
     /// Whether to remove the node even if its volumes have data, or its tasks do not stop.
     pub force: bool,
     pub started: Timestamp,

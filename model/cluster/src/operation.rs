@@ -10,6 +10,7 @@ use crate::Timestamp;
 use crate::id::{NodeId, OperationId};
 use crate::managed_volume::ManagedVolumeId;
 use crate::meta::Meta;
+use crate::object::ObjectKey;
 use crate::owner::{ApplicationId, Owner};
 use crate::units::Nanos;
 
@@ -19,10 +20,12 @@ pub struct Operation {
     pub id: OperationId,
     pub meta: Meta,
     pub kind: OperationKind,
+    /// The object that the operation changes. It may be gone once the operation has ended.
+    pub subject: ObjectKey,
     /// A name for people, such as "restore of shop_data".
     pub title: String,
     pub owner: Owner,
-    /// The name of the user who has started it. `None` if the cluster has done so, or an earlier version of Skep.
+    /// The name of the user who has started it. `None` if the cluster has done so.
     pub author: Option<String>,
     /// The operation that this one is a part of. If a command starts several, that is the first one.
     pub parent: Option<OperationId>,
@@ -40,16 +43,22 @@ pub struct Operation {
     pub yields_to: Option<Priority>,
     /// The name of the user who has cancelled it. It may still be undoing its changes.
     pub cancelled_by: Option<String>,
+    /// Whether its current phase can no longer be cancelled, although its kind can.
+    pub is_final: bool,
 }
 
 impl Operation {
+    /// The cause of an operation whose last step has not stored a result.
+    pub const LOST_RESULT: &str = "it has ended without a result: check 'skep status'";
+
     /// Returns a running operation of the cluster that claims nothing.
     #[must_use]
-    pub fn new(id: OperationId, kind: OperationKind, title: String, since: Timestamp) -> Self {
+    pub fn new(id: OperationId, kind: OperationKind, subject: ObjectKey, title: String, since: Timestamp) -> Self {
         Self {
             id,
             meta: Meta::default(),
             kind,
+            subject,
             title,
             owner: Owner::Cluster,
             author: None,
@@ -62,6 +71,7 @@ impl Operation {
             priority: Priority::Routine,
             yields_to: None,
             cancelled_by: None,
+            is_final: false,
         }
     }
 
@@ -76,6 +86,22 @@ impl Operation {
     #[must_use]
     pub const fn has_ended(&self) -> bool {
         matches!(self.state, OperationState::Ended(_))
+    }
+
+    /// Returns why the operation cannot be cancelled, or `None` if it may be possible.
+    #[must_use]
+    pub const fn cancellation_refusal(&self) -> Option<&'static str> {
+        use OperationKind::*;
+
+        match self.kind {
+            _ if self.is_final => Some("it is too late, and the operation ends by itself"),
+            Release | Volume | BackupTest | Adoption | Reboot | Upgrade | Drain | NodeRemoval => None,
+            Update => Some("use 'skep service rollback'"),
+            GitRun => Some("use 'skep git pause', or push another commit"),
+            Down => Some("deploy it again instead"),
+            Demotion => Some("use 'skep node promote'"),
+            CaRotation => Some("some nodes already have new certificates"),
+        }
     }
 
     /// Returns the ID of its parent, or else its own.
@@ -139,6 +165,7 @@ pub enum WaitReason {
     Precondition,
 }
 
+/// The result of an operation. The transaction of its last step stores it.
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]
 pub enum OperationResult {
     Succeeded,
@@ -166,6 +193,14 @@ pub enum Resource {
     BackupList,
     /// The next backup of a volume, or of the cluster's state.
     NextBackup(Option<ManagedVolumeId>),
+    /// The next test of an application's backups.
+    NextBackupTest(ApplicationId),
+    /// The cluster's one series of reboots or upgrades.
+    Maintenance,
+    /// The key with which locked managers start.
+    UnlockKey,
+    /// The cluster version, which stays while an upgraded node may return to its previous binary.
+    ClusterVersion,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Extensible)]

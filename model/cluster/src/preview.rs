@@ -77,7 +77,7 @@ pub struct DataGrant {
     pub cleaning: TestSpec,
 }
 
-/// The state of an application that is a preview of the one in its `copy_of`.
+/// The state of an application that is a preview of another one.
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]
 pub struct Preview {
     pub name: String,

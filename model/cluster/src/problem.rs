@@ -5,6 +5,7 @@ use skep_encoding::Extensible;
 
 use crate::id::AlertReceiverId;
 use crate::port::Protocol;
+use crate::remedy::Remedy;
 use crate::{ApplicationId, CopyId, ManagedVolumeId, NetworkId, NodeId, ServiceId};
 
 /// Something that needs the user's attention. All texts may contain text from nodes and containers.
@@ -17,8 +18,7 @@ pub struct Problem {
     pub cause: String,
     /// The facts from which the cause follows.
     pub evidence: Vec<String>,
-    /// The next step for the user.
-    pub remedy: String,
+    pub remedy: Remedy,
     /// The names of the services that are affected.
     pub services: Vec<String>,
     /// The name of the node that has the problem, or that has caused it. May be empty.
@@ -175,8 +175,8 @@ impl Problem {
     }
 
     #[must_use]
-    pub fn with_remedy(self, remedy: impl Into<String>) -> Self {
-        Self { remedy: remedy.into(), ..self }
+    pub fn with_remedy(self, remedy: Remedy) -> Self {
+        Self { remedy, ..self }
     }
 }
 

@@ -45,14 +45,14 @@ pub struct RebootOptions {
     pub timeout: Nanos,
 }
 
-/// One node's part in a series of reboots. It stays until the next series begins.
+/// One node's part in a series of reboots or upgrades. It stays until the next series begins.
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]
 pub struct NodeReboot {
     /// The ID of the series.
     pub batch: OperationId,
     /// The node's place in the series, from 0.
     pub position: u32,
-    pub options: RebootOptions,
+    pub kind: MaintenanceKind,
     /// The services that did not work before the series began. Nothing waits for them.
     pub broken: BTreeSet<ServiceId>,
     pub phase: RebootPhase,
@@ -64,16 +64,24 @@ pub struct NodeReboot {
     pub boot: Option<BootId>,
     /// The operation that holds a claim for which the reboot waits.
     pub blocker: Option<OperationId>,
-    /// For an upgrade, the SHA-256 of the binary to install, in hexadecimal. Only the daemon restarts then.
-    pub binary: Option<String>,
     /// Whether the node's proxy did not run before the series began. Nothing waits for it then.
     pub had_proxy_problem: bool,
+}
+
+/// The work that a series does on a node.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub enum MaintenanceKind {
+    Reboot(RebootOptions),
+    /// Only the daemon restarts. `digest` is the SHA-256 of its new binary, in hexadecimal.
+    Upgrade {
+        digest: String,
+    },
 }
 
 impl NodeReboot {
     #[must_use]
     pub const fn is_upgrade(&self) -> bool {
-        self.binary.is_some()
+        matches!(self.kind, MaintenanceKind::Upgrade { .. })
     }
 
     /// Returns "reboot" or "upgrade", for messages.
@@ -102,7 +110,7 @@ pub enum RebootPhase {
     MovingVolumes,
     /// The node gives up its visitors, its tasks and the leadership.
     Emptying,
-    /// The node runs [`RebootOptions::command`], or installs [`NodeReboot::binary`].
+    /// The node runs [`RebootOptions::command`], or installs the new binary.
     Running,
     /// The leader checks the cluster again, because the earlier phases may have taken long.
     Confirming,

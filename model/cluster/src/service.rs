@@ -200,6 +200,12 @@ pub enum EndpointMode {
 #[derive(Clone, Debug, PartialEq, Extensible, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct UpdateStatus {
+    /// The update's own operation. `None` if it is a step of a release.
+    #[serde(skip)]
+    pub operation: Option<crate::OperationId>,
+    /// The operation that stands for all updates of one rebalancing.
+    #[serde(skip)]
+    pub parent: Option<crate::OperationId>,
     pub state: UpdateState,
     pub started_at: Timestamp,
     #[serde(skip_serializing_if = "Option::is_none")]

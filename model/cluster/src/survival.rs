@@ -14,7 +14,7 @@ pub struct Consequence {
     /// What would happen, in one sentence without a full stop.
     pub text: String,
     /// What would prevent it. Empty if nothing is needed.
-    pub remedy: String,
+    pub remedy: crate::remedy::Remedy,
 }
 
 /// The kind of thing that a [`Consequence`] is about.

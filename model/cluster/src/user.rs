@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use skep_encoding::Extensible;
 
+use crate::application::ApplicationKind;
 use crate::meta::Meta;
 use crate::owner::{ApplicationId, UserId};
 use crate::{Application, SecretBytes, Timestamp};
@@ -84,9 +85,11 @@ impl User {
     /// Returns whether the user is a deployer of an application. That includes its previews.
     #[must_use]
     pub fn is_deployer_of(&self, application: &Application) -> bool {
-        match application.copy_of.filter(|_| application.preview.is_some()) {
-            Some(original) => self.applications.contains(&original),
-            None => self.applications.contains(&application.id) && !self.spec.previews_only,
+        match application.kind {
+            ApplicationKind::Preview { original, .. } => self.applications.contains(&original),
+            ApplicationKind::Regular | ApplicationKind::BackupTest { .. } => {
+                self.applications.contains(&application.id) && !self.spec.previews_only
+            }
         }
     }
 }

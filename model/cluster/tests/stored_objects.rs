@@ -153,6 +153,8 @@ fn service() -> Service {
         previous_spec: Some(spec.clone()),
         spec,
         update_status: Some(UpdateStatus {
+            operation: None,
+            parent: None,
             state: UpdateState::RollbackPaused,
             started_at: Timestamp::from_nanos(3),
             completed_at: Some(Timestamp::from_nanos(4)),

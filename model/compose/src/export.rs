@@ -13,8 +13,10 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 use skep_api_types::network::NetworkCreate;
 use skep_model::ServiceSpec;
+use skep_model::TaskSpec;
 use skep_model::anonymous_volumes::SERVICE_LABEL;
 use skep_model::container::{FileTarget, Mount, MountKind};
+use skep_model::service::Dependency;
 use skep_model::service::DependencyCondition;
 use skep_model::task::ADDRESS_OPTION;
 
@@ -126,13 +128,52 @@ impl Writer<'_> {
     }
 
     fn service(&mut self, spec: &ServiceSpec) -> Entry {
-        let task = &spec.task_template;
-        let mut entry = container::first_keys(&task.container);
+        // Without `..`, a new field does not compile until it is exported, or is left out on purpose.
+        let ServiceSpec {
+            name,
+            task_template,
+            depends_on,
+            // `deploy` writes these.
+            labels: _,
+            mode: _,
+            update_config: _,
+            rollback_config: _,
+            endpoint_spec: _,
+            fresh_volumes: _,
+            prefer: _,
+            // `extensions` writes these.
+            schedule: _,
+            routes: _,
+            volume_policies: _,
+            autoscale: _,
+            // The cluster records these at each deployment.
+            author: _,
+            chosen_by: _,
+        } = spec;
+        let TaskSpec {
+            container,
+            resources,
+            log_driver,
+            // `add_networks`, `deploy` and `extensions` write these.
+            networks: _,
+            restart_policy: _,
+            placement: _,
+            exclusive: _,
+            ready: _,
+            // A deployment derives these from the other settings, or has no key for them.
+            colocated_with: _,
+            files_node: _,
+            force_update: _,
+            runtime: _,
+        } = &**task_template;
+
+        let mut entry = container::first_keys(container);
+        entry.set("platform", deploy::platform(spec));
         entry.set("restart", deploy::restart(spec));
         entry.set("ports", deploy::ports(spec));
         entry.set("x-routes", self.routes(spec));
         let mut mounts = Vec::new();
-        for mount in &task.container.mounts {
+        for mount in &container.mounts {
             match &mount.tmpfs_options {
                 Some(options) if mount.target == "/dev/shm" => entry.set("shm_size", entry::size(options.size_bytes)),
                 _ => mounts.push(self.mount(spec, mount)),
@@ -140,19 +181,22 @@ impl Writer<'_> {
         }
         entry.set("volumes", mounts);
 
-        let secrets =
-            task.container.secrets.iter().map(|used| file_reference(self.secret(&used.secret_name), &used.file));
+        let secrets = container.secrets.iter().map(|used| file_reference(self.secret(&used.secret_name), &used.file));
         entry.set("secrets", secrets.collect::<Vec<_>>());
-        let configs = task.container.configs.iter();
+        let configs = container.configs.iter();
         let configs = configs.map(|used| file_reference(self.declare("configs", &used.config_name, None), &used.file));
         entry.set("configs", configs.collect::<Vec<_>>());
         self.add_networks(&mut entry, spec);
-        entry.set("depends_on", self.dependencies(spec));
-        container::add_other_keys(&mut entry, task);
+        entry.set("depends_on", self.dependencies(depends_on));
+        container::add_other_keys(&mut entry, container);
+        container::add_swap(&mut entry, resources);
+        let logging = log_driver.clone().unwrap_or_default();
+        entry
+            .set("logging", Entry::default().with("driver", logging.name).with("options", Entry::of(&logging.options)));
 
         let mut dependencies = self.export.services.iter().flat_map(|other| &other.depends_on);
         let is_awaited = dependencies
-            .any(|it| it.service == spec.name && it.condition == DependencyCondition::ServiceCompletedSuccessfully);
+            .any(|it| it.service == *name && it.condition == DependencyCondition::ServiceCompletedSuccessfully);
         entry.set("deploy", deploy::section(spec, is_awaited));
         extensions::add_to_service(&mut entry, spec);
         entry
@@ -171,17 +215,16 @@ impl Writer<'_> {
             .collect()
     }
 
-    fn dependencies(&self, spec: &ServiceSpec) -> Value {
-        let keys = spec.depends_on.iter().map(|dependency| self.export.key(&dependency.service));
-        if spec
-            .depends_on
+    fn dependencies(&self, depends_on: &[Dependency]) -> Value {
+        let keys = depends_on.iter().map(|dependency| self.export.key(&dependency.service));
+        if depends_on
             .iter()
             .all(|it| it.condition == DependencyCondition::ServiceStarted && !it.optional && !it.restart)
         {
             return keys.collect();
         }
         let mut entries = Entry::default();
-        for (key, dependency) in keys.zip(&spec.depends_on) {
+        for (key, dependency) in keys.zip(depends_on) {
             let mut entry = Entry::default().with(
                 "condition",
                 match dependency.condition {
@@ -238,54 +281,60 @@ impl Writer<'_> {
     }
 
     fn mount(&mut self, spec: &ServiceSpec, mount: &Mount) -> Value {
-        let volume = mount.volume_options.clone().unwrap_or_default();
-        let (kind, source) = match mount.kind {
-            MountKind::Volume if mount.source.is_empty() || volume.labels.get(SERVICE_LABEL) == Some(&spec.name) => {
+        let Mount {
+            kind: mount_kind,
+            source: origin,
+            target,
+            read_only,
+            bind_options,
+            volume_options,
+            tmpfs_options,
+            image_options,
+            // Only Docker Desktop uses this.
+            consistency: _,
+        } = mount.clone();
+
+        let volume = volume_options.unwrap_or_default();
+        let (kind, source) = match mount_kind {
+            MountKind::Volume if origin.is_empty() || volume.labels.get(SERVICE_LABEL) == Some(&spec.name) => {
                 ("volume", String::new())
             }
             MountKind::Volume => {
                 let mut settings = Entry::default().with("labels", own_labels(&volume.labels));
                 settings.set("driver_opts", Entry::of(&volume.driver_config.clone().unwrap_or_default().options));
-                extensions::add_to_volume(&mut settings, &self.export.services, &mount.source, |name| {
-                    self.export.key(name)
-                });
+                extensions::add_to_volume(&mut settings, &self.export.services, &origin, |name| self.export.key(name));
                 let name = mount.of_first_replica().source;
                 let is_one_per_node = spec.task_template.placement.max_replicas == 1
                     && matches!(spec.mode, skep_model::ServiceMode::Replicated { replicas: 2.. });
                 settings.set(
                     "x-per-replica",
-                    name != mount.source || is_one_per_node && mount.local_volume().is_some() && !name.contains("{{"),
+                    name != origin || is_one_per_node && mount.local_volume().is_some() && !name.contains("{{"),
                 );
                 ("volume", self.declare("volumes", &name, mount.is_declared_volume().then_some(settings)))
             }
-            MountKind::Cluster if mount.source.starts_with("group:") => ("cluster", mount.source.clone()),
-            MountKind::Cluster => ("cluster", self.declare("volumes", &mount.source, None)),
-            MountKind::Bind => ("bind", self.export.path(&mount.source)),
+            MountKind::Cluster if origin.starts_with("group:") => ("cluster", origin.clone()),
+            MountKind::Cluster => ("cluster", self.declare("volumes", &origin, None)),
+            MountKind::Bind => ("bind", self.export.path(&origin)),
             MountKind::Tmpfs => ("tmpfs", String::new()),
-            MountKind::Image => ("image", mount.source.clone()),
+            MountKind::Image => ("image", origin.clone()),
         };
 
         let mut options = Entry::default();
         options.set("nocopy", volume.no_copy);
         options.set("subpath", volume.subpath);
-        options.set("subpath", mount.image_options.as_ref().map(|image| &*image.subpath));
-        options
-            .set("propagation", mount.bind_options.as_ref().map(|it| &*it.propagation).filter(|it| *it != "rprivate"));
-        if let Some(tmpfs) = &mount.tmpfs_options {
+        options.set("subpath", image_options.as_ref().map(|image| &*image.subpath));
+        options.set("propagation", bind_options.as_ref().map(|it| &*it.propagation).filter(|it| *it != "rprivate"));
+        if let Some(tmpfs) = &tmpfs_options {
             options.set("size", entry::size(tmpfs.size_bytes));
             options.set("mode", tmpfs.mode.map(|mode| format!("0{mode:o}")));
         }
-        let has_colon = source.contains(':') || mount.target.contains(':');
-        if matches!(kind, "volume" | "bind")
-            && options.is_empty()
-            && !has_colon
-            && !(source.is_empty() && mount.read_only)
-        {
-            let parts = [&*source, &mount.target, if mount.read_only { "ro" } else { "" }];
+        let has_colon = source.contains(':') || target.contains(':');
+        if matches!(kind, "volume" | "bind") && options.is_empty() && !has_colon && !(source.is_empty() && read_only) {
+            let parts = [&*source, &target, if read_only { "ro" } else { "" }];
             return parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(":").into();
         }
-        let entry = Entry::default().with("type", kind).with("source", source).with("target", &*mount.target);
-        entry.with("read_only", mount.read_only).with(kind, options).into()
+        let entry = Entry::default().with("type", kind).with("source", source).with("target", &*target);
+        entry.with("read_only", read_only).with(kind, options).into()
     }
 }
 

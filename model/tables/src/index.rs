@@ -175,11 +175,11 @@ impl Indexed for ManagedVolume {
 impl Indexed for Application {
     fn keys(&self) -> Vec<Key> {
         let is_changing = self.removal.is_some() || self.rollout.is_some() || !self.probations.is_empty();
-        let is_testing = self.test_run.is_some() || self.backup_tests.scheduled.is_some();
+        let is_testing = self.test_run().is_some() || self.backup_tests.scheduled.is_some();
         those_that_apply([
             (is_changing, Key::Changing),
             (is_testing, Key::Testing),
-            (self.preview.is_some(), Key::Preview),
+            (self.preview().is_some(), Key::Preview),
         ])
         .collect()
     }

@@ -248,12 +248,12 @@ impl Tables {
     /// Returns whether an owner is a temporary copy of an application.
     #[must_use]
     pub fn is_temporary(&self, owner: Owner) -> bool {
-        self.application(owner).is_some_and(|application| application.copy_of.is_some())
+        self.application(owner).is_some_and(|application| application.original().is_some())
     }
 
     #[must_use]
     pub fn is_preview(&self, owner: Owner) -> bool {
-        self.application(owner).is_some_and(|application| application.preview.is_some())
+        self.application(owner).is_some_and(|application| application.preview().is_some())
     }
 
     /// Returns whether the cluster is a [drill](skep_model::BackupTarget::is_drill).

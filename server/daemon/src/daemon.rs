@@ -120,7 +120,7 @@ async fn run_until_stopped(config: DaemonConfig, set_log_level: &dyn Fn(&str)) -
     let swarm = Swarm::resume(swarm_config, engine.clone()).await;
     let (id, (browsers, browser_connections)) = (daemon_id(&config.data_root)?, tokio::sync::mpsc::channel(1));
     let daemon = Arc::new(DaemonState::new(id, config, engine.clone(), swarm.clone(), browsers));
-    skep_http::set_routes(&daemon, skep_docker_api::router().merge(skep_api::router()));
+    skep_http::set_routes(&daemon, skep_docker_api::route_table().merge(skep_api::route_table()));
     // Handle signals before the first client can conclude that the daemon is ready.
     let mut hangup = signal(SignalKind::hangup())?;
     let mut terminate = signal(SignalKind::terminate())?;

@@ -128,7 +128,7 @@ impl ImageScope {
             };
             match self.candidates.iter().filter(begins_name).max_by_key(|other| other.name.len()) {
                 Some(found) => self.candidates = vec![found.clone()],
-                None => self.candidates.retain(|other| other.preview.is_none()),
+                None => self.candidates.retain(|other| other.preview().is_none()),
             }
             self.recipient = recipient(true, &self.candidates).unwrap_or(self.recipient);
         }
@@ -299,7 +299,7 @@ pub enum Admission {
 
 /// Returns the recipient of a confined scope, and `None` for any other.
 fn recipient(is_deployer: bool, candidates: &[Arc<Application>]) -> Option<Recipient> {
-    if !candidates.is_empty() && candidates.iter().all(|application| application.preview.is_some()) {
+    if !candidates.is_empty() && candidates.iter().all(|application| application.preview().is_some()) {
         return Some(Recipient::Preview);
     }
     is_deployer.then_some(Recipient::Deployer)

@@ -24,121 +24,135 @@ pub mod task_logs;
 mod tasks;
 pub mod volumes;
 
-use std::sync::Arc;
+use skep_http::access::rules::{ADMIN, ANYONE, Condition, DEPLOYER, READ_ONLY, Redaction, RouteTable, VIEWER};
 
-use axum::Router;
-use axum::routing::{delete, get, head, post};
-use skep_http::{DaemonState, unknown};
-
-/// Returns all routes of the Engine API.
-pub fn router() -> Router<Arc<DaemonState>> {
-    system_router().merge(swarm_router()).merge(containers_router()).merge(images_router()).merge(networks_router())
+/// Returns all routes of the Engine API, each with the lowest role that may use it.
+pub fn route_table() -> RouteTable {
+    system_routes().merge(swarm_routes()).merge(container_routes()).merge(image_routes()).merge(network_routes())
 }
 
-fn system_router() -> Router<Arc<DaemonState>> {
-    Router::new()
-        .route("/_ping", get(system::ping))
-        .route("/_ping", head(system::ping))
-        .route("/version", get(system::version))
-        .route("/info", get(system::info))
-        .route("/system/df", get(disk::usage))
-        .route("/auth", post(images::auth))
-        .route("/events", get(events::events))
-        .route("/plugins", get(system::plugins))
+#[rustfmt::skip]
+fn system_routes() -> RouteTable {
+    RouteTable::default()
+        .get("/_ping", system::ping, &[ANYONE])
+        .head("/_ping", system::ping, &[ANYONE])
+        .get("/version", system::version, &[ANYONE])
+        .get("/info", system::info, &[ANYONE.redact(Redaction::Info)])
+        .get("/system/df", disk::usage, &[ADMIN])
+        .post("/auth", images::auth, &[ADMIN])
+        .get("/events", events::events, &[READ_ONLY])
+        .get("/plugins", system::plugins, &[ADMIN])
 }
 
-fn swarm_router() -> Router<Arc<DaemonState>> {
-    Router::new()
-        .route("/swarm", get(swarm::inspect))
-        .route("/swarm/init", post(swarm::init))
-        .route("/swarm/join", post(swarm::join))
-        .route("/swarm/leave", post(swarm::leave))
-        .route("/swarm/update", post(swarm::update))
-        .route("/swarm/unlockkey", get(swarm::unlock_key))
-        .route("/swarm/unlock", post(swarm::unlock))
-        .route("/nodes", get(nodes::list))
-        .route("/nodes/{id}", get(nodes::inspect).delete(nodes::remove))
-        .route("/nodes/{id}/update", post(nodes::update))
-        .route("/services", get(services::list))
-        .route("/services/create", post(services::create))
-        .route("/services/{id}", get(services::inspect).delete(services::remove))
-        .route("/services/{id}/update", post(services::update))
-        .route("/services/{id}/logs", get(services::logs))
-        .route("/tasks", get(tasks::list))
-        .route("/tasks/{id}", get(tasks::inspect))
-        .route("/tasks/{id}/logs", get(tasks::logs))
-        .route("/secrets", get(payloads::list_secrets))
-        .route("/secrets/create", post(payloads::create_secret))
-        .route("/secrets/{id}", get(payloads::inspect_secret).delete(payloads::remove_secret))
-        .route("/secrets/{id}/update", post(payloads::update_secret))
-        .route("/configs", get(payloads::list_configs))
-        .route("/configs/create", post(payloads::create_config))
-        .route("/configs/{id}", get(payloads::inspect_config).delete(payloads::remove_config))
-        .route("/configs/{id}/update", post(payloads::update_config))
+#[rustfmt::skip]
+fn swarm_routes() -> RouteTable {
+    RouteTable::default()
+        .get("/swarm", swarm::inspect, &[ADMIN])
+        .post("/swarm/init", swarm::init, &[ADMIN])
+        .post("/swarm/join", swarm::join, &[ADMIN])
+        .post("/swarm/leave", swarm::leave, &[ADMIN])
+        .post("/swarm/update", swarm::update, &[ADMIN])
+        .get("/swarm/unlockkey", swarm::unlock_key, &[ADMIN])
+        .post("/swarm/unlock", swarm::unlock, &[ADMIN])
+        .get("/nodes", nodes::list, &[ANYONE.redact(Redaction::Nodes)])
+        .get("/nodes/{id}", nodes::inspect, &[ANYONE.redact(Redaction::Node)])
+        .delete("/nodes/{id}", nodes::remove, &[ADMIN])
+        .post("/nodes/{id}/update", nodes::update, &[ADMIN])
+        .get("/services", services::list, &[ANYONE.redact(Redaction::Services)])
+        .post("/services/create", services::create, &[DEPLOYER.when(Condition::Command)])
+        .get("/services/{id}", services::inspect, &[ANYONE.redact(Redaction::Service)])
+        .delete("/services/{id}", services::remove, &[DEPLOYER.when(Condition::Command)])
+        .post("/services/{id}/update", services::update, &[DEPLOYER.when(Condition::Command)])
+        .get("/services/{id}/logs", services::logs, &[VIEWER.when(Condition::PlainLogs)])
+        .get("/tasks", tasks::list, &[ANYONE.redact(Redaction::Tasks)])
+        .get("/tasks/{id}", tasks::inspect, &[ANYONE.redact(Redaction::Task)])
+        .get("/tasks/{id}/logs", tasks::logs, &[VIEWER.when(Condition::PlainLogs)])
+        .get("/secrets", payloads::list_secrets, &[DEPLOYER.redact(Redaction::Payloads)])
+        .post("/secrets/create", payloads::create_secret, &[DEPLOYER.when(Condition::Command)])
+        .get("/secrets/{id}", payloads::inspect_secret, &[DEPLOYER.redact(Redaction::Payload)])
+        .delete("/secrets/{id}", payloads::remove_secret, &[DEPLOYER.when(Condition::Command)])
+        .post("/secrets/{id}/update", payloads::update_secret, &[ADMIN])
+        .get("/configs", payloads::list_configs, &[DEPLOYER.redact(Redaction::Payloads)])
+        .post("/configs/create", payloads::create_config, &[DEPLOYER.when(Condition::Command)])
+        .get("/configs/{id}", payloads::inspect_config, &[DEPLOYER.redact(Redaction::Payload)])
+        .delete("/configs/{id}", payloads::remove_config, &[DEPLOYER.when(Condition::Command)])
+        .post("/configs/{id}/update", payloads::update_config, &[ADMIN])
 }
 
-fn containers_router() -> Router<Arc<DaemonState>> {
-    Router::new()
-        .route("/containers/json", get(containers::list))
-        .route("/containers/create", post(containers::create::create))
-        .route("/containers/prune", post(containers::change::prune))
-        .route("/containers/{id}", delete(containers::change::remove))
-        .route("/containers/{id}/json", get(containers::inspect))
-        .route("/containers/{id}/logs", get(containers::logs))
-        .route("/containers/{id}/start", post(containers::change::start))
-        .route("/containers/{id}/stop", post(containers::change::stop))
-        .route("/containers/{id}/restart", post(containers::change::restart))
-        .route("/containers/{id}/kill", post(containers::change::kill))
-        .route("/containers/{id}/pause", post(containers::change::pause))
-        .route("/containers/{id}/unpause", post(containers::change::unpause))
-        .route("/containers/{id}/rename", post(containers::change::rename))
-        .route("/containers/{id}/update", post(containers::change::update))
-        .route("/containers/{id}/wait", post(containers::attach::wait))
-        .route("/containers/{id}/attach", post(containers::attach::attach))
-        .route("/containers/{owner}/{alias}", delete(containers::change::remove_link).fallback(unknown))
-        .route("/containers/{id}/attach/ws", get(containers::websocket::attach))
-        .route("/containers/{id}/resize", post(containers::attach::resize))
-        .route("/containers/{id}/top", get(containers::stats::top))
-        .route("/containers/{id}/stats", get(containers::stats::stats))
-        .route("/containers/{id}/exec", post(exec::create))
-        .route("/containers/{id}/changes", get(containers::files::changes))
-        .route("/containers/{id}/export", get(containers::files::export))
-        .route(
-            "/containers/{id}/archive",
-            get(containers::files::get).head(containers::files::stat).put(containers::files::put),
-        )
-        .route("/exec/{id}/start", post(exec::start))
-        .route("/exec/{id}/json", get(exec::inspect))
-        .route("/exec/{id}/resize", post(exec::resize))
-        .route("/volumes", get(volumes::list))
-        .route("/volumes/create", post(volumes::create))
-        .route("/volumes/prune", post(volumes::prune))
-        .route("/volumes/{name}", get(volumes::inspect).put(volumes::update).delete(volumes::remove))
+#[rustfmt::skip]
+fn container_routes() -> RouteTable {
+    RouteTable::default()
+        .get("/containers/json", containers::list, &[
+            READ_ONLY.when(Condition::PlainContainers).redact(Redaction::Containers),
+        ])
+        .post("/containers/create", containers::create::create, &[ADMIN])
+        .post("/containers/prune", containers::change::prune, &[ADMIN])
+        .delete("/containers/{id}", containers::change::remove, &[ADMIN])
+        .get("/containers/{id}/json", containers::inspect, &[
+            READ_ONLY.when(Condition::PlainContainers).redact(Redaction::Container),
+            DEPLOYER.when(Condition::OwnTask),
+        ])
+        .get("/containers/{id}/logs", containers::logs, &[ADMIN])
+        .post("/containers/{id}/start", containers::change::start, &[ADMIN])
+        .post("/containers/{id}/stop", containers::change::stop, &[ADMIN])
+        .post("/containers/{id}/restart", containers::change::restart, &[ADMIN])
+        .post("/containers/{id}/kill", containers::change::kill, &[DEPLOYER.when(Condition::OwnTask)])
+        .post("/containers/{id}/pause", containers::change::pause, &[ADMIN])
+        .post("/containers/{id}/unpause", containers::change::unpause, &[ADMIN])
+        .post("/containers/{id}/rename", containers::change::rename, &[ADMIN])
+        .post("/containers/{id}/update", containers::change::update, &[ADMIN])
+        .post("/containers/{id}/wait", containers::attach::wait, &[DEPLOYER.when(Condition::OwnTask)])
+        .post("/containers/{id}/attach", containers::attach::attach, &[DEPLOYER.when(Condition::OwnTask)])
+        .delete("/containers/{owner}/{alias}", containers::change::remove_link, &[ADMIN])
+        .get("/containers/{id}/attach/ws", containers::websocket::attach, &[ADMIN])
+        .post("/containers/{id}/resize", containers::attach::resize, &[DEPLOYER.when(Condition::OwnTask)])
+        .get("/containers/{id}/top", containers::stats::top, &[ADMIN])
+        .get("/containers/{id}/stats", containers::stats::stats, &[ADMIN])
+        .post("/containers/{id}/exec", exec::create, &[DEPLOYER.when(Condition::OwnTask).redact(Redaction::NewExec)])
+        .get("/containers/{id}/changes", containers::files::changes, &[ADMIN])
+        .get("/containers/{id}/export", containers::files::export, &[ADMIN])
+        .get("/containers/{id}/archive", containers::files::get, &[DEPLOYER.when(Condition::OwnTask)])
+        .head("/containers/{id}/archive", containers::files::stat, &[DEPLOYER.when(Condition::OwnTask)])
+        .put("/containers/{id}/archive", containers::files::put, &[DEPLOYER.when(Condition::OwnTask)])
+        .post("/exec/{id}/start", exec::start, &[DEPLOYER.when(Condition::OwnExec)])
+        .get("/exec/{id}/json", exec::inspect, &[DEPLOYER.when(Condition::OwnExec)])
+        .post("/exec/{id}/resize", exec::resize, &[DEPLOYER.when(Condition::OwnExec)])
+        .get("/volumes", volumes::list, &[VIEWER.redact(Redaction::Volumes)])
+        .post("/volumes/create", volumes::create, &[ADMIN])
+        .post("/volumes/prune", volumes::prune, &[ADMIN])
+        .get("/volumes/{name}", volumes::inspect, &[ADMIN])
+        .put("/volumes/{name}", volumes::update, &[ADMIN])
+        .delete("/volumes/{name}", volumes::remove, &[ADMIN])
 }
 
-fn images_router() -> Router<Arc<DaemonState>> {
-    Router::new()
-        .route("/images/json", get(images::list))
-        .route("/images/create", post(images::create))
-        .route("/images/load", post(images::load))
-        .route("/images/get", get(images::save_several))
-        .route("/images/prune", post(images::prune))
-        .route("/images/{*rest}", get(images::get).post(images::post).delete(images::remove))
-        .route("/build", post(build::build))
-        .route("/build/prune", post(build::prune))
-        .route("/grpc", post(build::buildkit::grpc))
-        .route("/session", post(build::buildkit::session))
-        .route("/commit", post(containers::files::commit))
-        .route("/distribution/{*rest}", get(images::distribution))
+#[rustfmt::skip]
+fn image_routes() -> RouteTable {
+    RouteTable::default()
+        .get("/images/json", images::list, &[ADMIN])
+        .post("/images/create", images::create, &[DEPLOYER.when(Condition::Pull)])
+        .post("/images/load", images::load, &[DEPLOYER.when(Condition::OwnImages)])
+        .get("/images/get", images::save_several, &[ADMIN])
+        .post("/images/prune", images::prune, &[ADMIN])
+        .get("/images/{*rest}", images::get, &[DEPLOYER.when(Condition::ImageDetails)])
+        .post("/images/{*rest}", images::post, &[ADMIN])
+        .delete("/images/{*rest}", images::remove, &[ADMIN])
+        .post("/build", build::build, &[DEPLOYER.when(Condition::OwnImages)])
+        .post("/build/prune", build::prune, &[ADMIN])
+        .post("/grpc", build::buildkit::grpc, &[ADMIN])
+        .post("/session", build::buildkit::session, &[ADMIN])
+        .post("/commit", containers::files::commit, &[ADMIN])
+        .get("/distribution/{*rest}", images::distribution, &[DEPLOYER.when(Condition::ImageDetails)])
 }
 
-fn networks_router() -> Router<Arc<DaemonState>> {
-    Router::new()
-        .route("/networks", get(networks::list))
-        .route("/networks/", get(networks::list))
-        .route("/networks/create", post(networks::create::create))
-        .route("/networks/prune", post(networks::prune))
-        .route("/networks/{id}", get(networks::inspect).delete(networks::remove))
-        .route("/networks/{id}/connect", post(networks::endpoints::connect))
-        .route("/networks/{id}/disconnect", post(networks::endpoints::disconnect))
+#[rustfmt::skip]
+fn network_routes() -> RouteTable {
+    RouteTable::default()
+        .get("/networks", networks::list, &[ANYONE.redact(Redaction::Networks)])
+        .get("/networks/", networks::list, &[READ_ONLY.redact(Redaction::Networks)])
+        .post("/networks/create", networks::create::create, &[ADMIN])
+        .post("/networks/prune", networks::prune, &[ADMIN])
+        .get("/networks/{id}", networks::inspect, &[ANYONE.redact(Redaction::Network)])
+        .delete("/networks/{id}", networks::remove, &[ADMIN])
+        .post("/networks/{id}/connect", networks::endpoints::connect, &[ADMIN])
+        .post("/networks/{id}/disconnect", networks::endpoints::disconnect, &[ADMIN])
 }

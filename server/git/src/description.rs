@@ -86,7 +86,7 @@ fn release_state(
         return (BranchState::Failed, format!("release {number} failed later: {}", failure.cause));
     }
 
-    let mut detail = match &application.preview {
+    let mut detail = match application.preview() {
         Some(preview) => preview.host.clone(),
         None if application.current == number => format!("release {number}"),
         None if application.current == 0 => format!("release {number}, which was removed"),

@@ -157,7 +157,7 @@ impl Job<'_> {
         words.extend(spec.files.iter().map(|file| format!("--file={file}")));
         words.extend((!spec.environment.is_empty()).then(|| format!("--env={}", spec.environment)));
 
-        let preview = target(self.tables, self.source, self.branch).and_then(|found| found.preview.as_ref());
+        let preview = target(self.tables, self.source, self.branch).and_then(|found| found.preview());
         if self.branch.preview.is_some()
             && spec.previews_get_data
             && preview.is_none_or(|it| it.data != PreviewData::Own)

@@ -24,7 +24,6 @@ use std::sync::Arc;
 pub use access::connections::connect;
 pub use access::peer::{Peer, forwarded_origin, revocation, user_with_token};
 pub use access::sessions::SESSION_LIFETIME;
-use axum::Router;
 use axum::extract::Request;
 use axum::http::{Method, StatusCode, Uri};
 use axum::middleware::{Next, from_fn, from_fn_with_state, map_response};
@@ -35,6 +34,7 @@ pub use state::DaemonState;
 use tower::Layer as _;
 use tower::util::{BoxCloneSyncService, MapRequestLayer};
 
+use crate::access::rules::{READ_ONLY, RouteTable};
 pub use crate::caller::{Caller, Identity, Source};
 pub use crate::state::links::Session;
 pub use crate::state::{BrowserConnection, NodeLoads};
@@ -70,9 +70,13 @@ pub struct RequestedVersion(pub u32);
 pub type ApiService = BoxCloneSyncService<Request, Response, std::convert::Infallible>;
 
 /// Gives a daemon its routes, and puts the checks of access around them. Must be called before the first connection.
-pub fn set_routes(daemon: &Arc<DaemonState>, routes: Router<Arc<DaemonState>>) {
-    let router = routes
-        .route("/unsupported-api-version/{version}", any(version::unsupported_version))
+pub fn set_routes(daemon: &Arc<DaemonState>, routes: RouteTable) {
+    const UNSUPPORTED: &str = "/unsupported-api-version/{version}";
+    let RouteTable { router, rules } =
+        routes.permit(Method::GET, UNSUPPORTED, &[READ_ONLY]).permit(Method::HEAD, UNSUPPORTED, &[READ_ONLY]);
+    daemon.rules.set(rules).expect("a daemon gets its routes once");
+    let router = router
+        .route(UNSUPPORTED, any(version::unsupported_version))
         .fallback(unknown)
         .method_not_allowed_fallback(unknown)
         .layer(axum::extract::DefaultBodyLimit::max(BODY_LEN_MAX))

@@ -22,7 +22,7 @@ pub struct Audience {
 impl Audience {
     pub fn of_deployment(tables: &Tables, name: &str) -> Self {
         let found = tables.applications.by_name(name);
-        match found.and_then(|found| tables.applications.get(found.copy_of?)) {
+        match found.and_then(|found| tables.applications.get(found.original()?)) {
             Some(original) => Self { application: original.name.clone(), is_previews: true },
             None => Self { application: name.to_owned(), is_previews: false },
         }

@@ -16,6 +16,7 @@ use skep_manager_core::services::autoscaling;
 use skep_manager_core::services::orchestrator::rebalance;
 use skep_model::application::ReleaseState;
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
+use skep_model::remedy::Remedy;
 use skep_model::suggestion::suggest;
 use skep_model::{Node, Service};
 use skep_raft_store::{Key, Tables, compute};
@@ -49,7 +50,7 @@ pub async fn explanation(state: &DaemonState, query: ProblemQuery) -> Result<Exp
     let reachable = manager.reachable().await;
     let mut explanation = compute(|| select(&tables, problems::find(&tables, &reachable, now()), &query))?;
     if query.subject.is_empty() {
-        compute(|| explanation.problems.sort_by_cached_key(|problem| problems::effect(&tables, problem)));
+        compute(|| problems::sort(&tables, &mut explanation.problems));
         explanation.notes.extend(problems::single_point_of_failure(&tables, &reachable));
         explanation.notes.extend(skep_manager_core::managed_volumes::backup_note(&tables));
         explanation.notes.extend(skep_manager_core::operations::notes(&tables, now()));
@@ -147,7 +148,7 @@ fn select(tables: &Tables, all: Vec<Problem>, query: &ProblemQuery) -> Result<Ex
     let has_repository = |application: &skep_model::Application| git::source_of(tables, application.id).is_some();
     // A Compose file often has a service with the name of the application.
     let application = tables.applications.by_name(name).filter(|it| {
-        it.current > 0 || services_of(tables, it).next().is_some() || has_repository(it) || it.preview.is_some()
+        it.current > 0 || services_of(tables, it).next().is_some() || has_repository(it) || it.preview().is_some()
     });
     if let Some(service) = names::find(tables, &query.application, name).filter(|_| application.is_none()) {
         let problems = of_service(tables, &all, service);
@@ -222,12 +223,12 @@ pub fn of_application(tables: &Tables, all: &[Problem], application: &skep_model
     let is_about_it = |problem: &&Problem| problem.key.subject == ProblemSubject::Application(application.id);
     problems.extend(all.iter().filter(is_about_it).filter(|problem| problem.services.is_empty()).cloned());
     // The problems of a preview are not those of the cluster.
-    if let Some(preview) = &application.preview {
+    if let Some(preview) = application.preview() {
         problems.extend(preview.stop_reason.iter().map(|reason| {
             let title = format!("preview {} was stopped", preview.name);
             Problem::new(reason)
                 .about(ProblemSubject::Application(application.id), ProblemKind::PreviewStopped, title)
-                .with_remedy("The next push or 'skep preview up' starts it again.".to_owned())
+                .with_remedy(Remedy::run("Push again, or start it by hand", "skep preview up"))
         }));
         problems.extend(services_of(tables, application).flat_map(|it| problems::of_service(tables, it, now())));
     }
@@ -246,7 +247,8 @@ fn explain_application(tables: &Tables, all: &[Problem], application: &skep_mode
         if let Some((number, ReleaseState::Failed(failure))) = newest.map(|release| (release.number, &release.state))
             && problems.iter().all(|problem| problem.key.kind != ProblemKind::Rollback(number))
         {
-            let plain = || Problem::new(&failure.cause).with_remedy("Fix the cause, and run 'skep up' again.");
+            let plain =
+                || Problem::new(&failure.cause).with_remedy(Remedy::run("Fix the cause, and deploy again", "skep up"));
             let then = failure.problem.as_deref().cloned().unwrap_or_else(plain);
             problems.push(Problem {
                 title: format!("release {number} was rolled back"),

@@ -83,17 +83,19 @@ pub(super) async fn start(
     caller: Caller,
     Path(name): Path<String>,
     body: JsonBody,
-) -> Result<(), ApiError> {
+) -> Result<Json<skep_api_types::operation::Started>, ApiError> {
     let manager = state.swarm.manager().await?;
     let tables = manager.read().await?;
     let request = Box::new(read_request(&state, &caller, &tables, name, &body).await?);
-    manager.execute(caller.principal(), Command::Adopt { request }).await?;
-    Ok(())
+    crate::operations::start(&state, &caller, Command::Adopt { request }).await
 }
 
-pub(super) async fn undo(state: State, caller: Caller, Path(application): Path<String>) -> Result<(), ApiError> {
-    state.swarm.manager().await?.execute(caller.principal(), Command::UndoAdoption { application }).await?;
-    Ok(())
+pub(super) async fn undo(
+    state: State,
+    caller: Caller,
+    Path(application): Path<String>,
+) -> Result<Json<skep_api_types::operation::Started>, ApiError> {
+    crate::operations::start(&state, &caller, Command::UndoAdoption { application }).await
 }
 
 pub(super) async fn list(state: State) -> Result<Json<Vec<api::Adoption>>, ApiError> {
@@ -105,6 +107,7 @@ pub(super) async fn list(state: State) -> Result<Json<Vec<api::Adoption>>, ApiEr
         let mut ports = adoption.docker.hosts.values().flat_map(|host| &host.ports);
         all.push(api::Adoption {
             id: adoption.id.to_string(),
+            operation: skep_manager_core::operations::adoption_id(adoption).to_string(),
             application: adoption.application.clone(),
             phase: adoption.phase,
             obstacle: adoption.obstacle.clone(),

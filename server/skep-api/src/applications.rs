@@ -141,7 +141,7 @@ pub fn describe_application(tables: &Tables, application: &Application) -> api::
         is_rolling_out: application.rollout.is_some(),
         releases: applications::releases(tables, application).into_iter().map(|found| describe(found)).collect(),
         services,
-        is_removing: application.removal.is_some() || application.preview.as_ref().is_some_and(|it| it.is_removing()),
+        is_removing: application.removal.is_some() || application.preview().is_some_and(|it| it.is_removing()),
         ..api::Application::default()
     }
 }
@@ -149,6 +149,7 @@ pub fn describe_application(tables: &Tables, application: &Application) -> api::
 fn describe(release: &Release) -> api::Release {
     api::Release {
         number: release.number,
+        operation: release.id.to_string(),
         created_at: release.created_at(),
         origin: release.origin.clone(),
         reason: release.reason.clone(),
@@ -418,8 +419,13 @@ pub(super) async fn plan(
     let request: api::DeployRequest = parse(&body)?;
     let ignores_volumes = request.ignores_docker_volumes;
     let mut deployment = read_deployment(&state, &caller, &tables, name, request, Purpose::Plan).await?;
-    // A plan is also useful while another release is being deployed.
-    deployment.force = tables.applications.by_name(&deployment.application).is_some_and(|it| it.rollout.is_some());
+    // A plan is also useful while a deployment would have to wait.
+    let resource = tables
+        .applications
+        .by_name(&deployment.application)
+        .map(|found| skep_model::operation::Resource::Application(found.id));
+    deployment.force =
+        resource.is_some_and(|resource| skep_manager_core::operations::holder_of(&tables, resource).is_some());
     let (dry_run, mut changes) = dry_run(&tables, &caller, manager.node(), &deployment, query.values())?;
     docker_conflicts::check(&state, &tables, &deployment, &dry_run, ignores_volumes).await?;
     changes.notes.extend(deployment.services.iter().filter_map(|service| services::platforms::note(&tables, service)));
@@ -577,8 +583,7 @@ pub(super) async fn remove(
     caller: Caller,
     Path(name): Path<String>,
     Query(query): Query<RemoveQuery>,
-) -> Result<(), ApiError> {
+) -> Result<Json<skep_api_types::operation::Started>, ApiError> {
     let volumes = query.volumes.split_terminator(',').map(str::to_owned).collect();
-    state.swarm.manager().await?.execute(caller.principal(), Command::RemoveApplication { name, volumes }).await?;
-    Ok(())
+    crate::operations::start(&state, &caller, Command::RemoveApplication { name, volumes }).await
 }

@@ -5,7 +5,7 @@ pub(super) mod testing;
 use axum::Json;
 use skep_api_types::backup as api;
 use skep_api_types::backup::{BackupLocation, Repository};
-use skep_api_types::volume_operation::Started;
+use skep_api_types::operation::Started;
 use skep_docker_api::swarm;
 use skep_http::json::{JsonBody, parse};
 use skep_http::{ApiError, Caller, State};
@@ -19,7 +19,8 @@ use skep_model::backup::{Location, S3Location};
 use skep_raft_store::Tables;
 
 use crate::managed_volumes::parse_copy_id;
-use crate::volume_operations::{find_node, start, started};
+use crate::operations::started;
+use crate::volume_operations::{find_node, start};
 
 /// Converts a location for a client, without its credentials.
 fn describe(tables: &Tables, location: &Location) -> BackupLocation {

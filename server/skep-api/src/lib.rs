@@ -35,4 +35,4 @@ mod table;
 mod users;
 pub mod volume_operations;
 
-pub use table::router;
+pub use table::route_table;

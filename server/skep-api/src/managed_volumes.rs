@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use axum::Json;
 use axum::extract::Path;
 use skep_api_types::managed_volume as api;
-use skep_api_types::volume_operation::Started;
+use skep_api_types::operation::Started;
 use skep_http::json::{JsonBody, parse};
 use skep_http::{ApiError, Caller, State};
 use skep_manager_core::managed_volumes::{

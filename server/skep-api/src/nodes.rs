@@ -13,8 +13,6 @@ use skep_manager_core::services::orchestrator::rebalance;
 use skep_model::NodeId;
 use skep_model::node::DrainOptions;
 
-use crate::volume_operations;
-
 /// Drains a node and lets the leader remove it. The node's `Evacuation` and `Removal` show the progress.
 pub(super) async fn start_removal(
     state: State,
@@ -58,9 +56,9 @@ async fn start_drain(
     let manager = state.swarm.manager().await?;
     let tables = manager.read().await?;
     let node = find_node(&tables, node)?;
-    let batch = volume_operations::started(manager.execute(caller.principal(), command(node.id)).await?).0.batch;
+    let id = crate::operations::started(manager.execute(caller.principal(), command(node.id)).await?).0.id;
     let warnings = skep_raft_store::compute(|| drain::effects(&tables, node, moves_volumes, skep_http::caller::now()));
-    Ok(Json(api::DrainStarted { batch, warnings }))
+    Ok(Json(api::DrainStarted { id, warnings }))
 }
 
 pub(super) async fn balance_managers(state: State, caller: Caller) -> Result<(), ApiError> {
@@ -86,9 +84,11 @@ pub(super) async fn plan_rebalancing(state: State) -> Result<Json<api::Rebalanci
     Ok(Json(api::RebalancingPlan { moves: moves.into_iter().map(describe).collect(), staying: staying.collect() }))
 }
 
-pub(super) async fn rebalance(state: State, caller: Caller) -> Result<(), ApiError> {
-    state.swarm.manager().await?.execute(caller.principal(), Command::Rebalance).await?;
-    Ok(())
+pub(super) async fn rebalance(
+    state: State,
+    caller: Caller,
+) -> Result<Json<skep_api_types::operation::Started>, ApiError> {
+    crate::operations::start(&state, &caller, Command::Rebalance).await
 }
 
 pub(super) async fn reconnect(state: State, body: JsonBody) -> Result<Json<Vec<String>>, ApiError> {

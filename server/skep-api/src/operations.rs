@@ -4,18 +4,47 @@ use axum::Json;
 use axum::extract::Path;
 use skep_api_types::operation as api;
 use skep_http::caller::{Identity, now};
+use skep_http::query::Query;
 use skep_http::{ApiError, Caller, State};
 use skep_manager_core::control::Command;
 use skep_manager_core::nodes::reboots;
+use skep_manager_core::outcome::Outcome;
 use skep_manager_core::{access, operations};
 use skep_model::Operation;
 use skep_model::operation::{OperationResult, OperationState, WaitReason};
 use skep_raft_store::Tables;
 
-pub(crate) async fn list(state: State, caller: Caller) -> Result<Json<Vec<api::Operation>>, ApiError> {
+/// Converts the outcome of a command that starts operations.
+pub(crate) fn started(outcome: Outcome) -> Json<api::Started> {
+    Json(match outcome {
+        Outcome::Created(id) => api::Started { id },
+        Outcome::Done => api::Started::default(),
+    })
+}
+
+/// Executes a command that starts operations, and returns their ID.
+pub(crate) async fn start(state: &State, caller: &Caller, command: Command) -> Result<Json<api::Started>, ApiError> {
+    Ok(started(state.swarm.manager().await?.execute(caller.principal(), command).await?))
+}
+
+#[derive(Default, serde::Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default)]
+pub(crate) struct IdQuery {
+    /// Only lists the operations whose ID, or whose parent's ID, starts with this text.
+    id: String,
+}
+
+pub(crate) async fn list(
+    state: State,
+    caller: Caller,
+    Query(query): Query<IdQuery>,
+) -> Result<Json<Vec<api::Operation>>, ApiError> {
     let tables = state.swarm.manager().await?.read().await?;
     let all = operations::list(&tables, now());
-    Ok(Json(all.iter().map(|header| describe(&tables, &caller, header, &all)).collect()))
+    let is_wanted =
+        |header: &&Operation| [header.id, header.family()].iter().any(|id| id.to_string().starts_with(&query.id));
+    Ok(Json(all.iter().filter(is_wanted).map(|header| describe(&tables, &caller, header, &all)).collect()))
 }
 
 fn describe(tables: &Tables, caller: &Caller, header: &Operation, all: &[Operation]) -> api::Operation {
@@ -34,13 +63,14 @@ fn describe(tables: &Tables, caller: &Caller, header: &Operation, all: &[Operati
         ),
         OperationState::Ended(OperationResult::Cancelled) => (
             api::OperationState::Cancelled,
-            format!("by {}", header.cancelled_by.as_deref().unwrap_or("a later command")),
+            format!("by {}", header.cancelled_by.as_deref().unwrap_or("a later change")),
         ),
     };
     api::Operation {
         id: header.id.to_string(),
         parent: header.parent.map(|id| id.to_string()),
         kind: header.kind,
+        subject: header.subject.to_string(),
         title: header.title.clone(),
         application: tables.application_name(header.owner).map(str::to_owned),
         author: header.author.clone(),

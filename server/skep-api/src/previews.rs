@@ -28,11 +28,11 @@ pub fn describe_previews(tables: &Tables) -> Vec<api::Preview> {
 }
 
 fn describe(tables: &Tables, application: &Application) -> Option<api::Preview> {
-    let preview = application.preview.as_ref()?;
+    let preview = application.preview()?;
     let release = applications::release(tables, application, application.current);
     Some(api::Preview {
         name: preview.name.clone(),
-        original: tables.applications.get(application.copy_of?)?.name.clone(),
+        original: tables.applications.get(application.original()?)?.name.clone(),
         application: application.name.clone(),
         host: preview.host.clone(),
         expires: preview.expires,
@@ -44,8 +44,8 @@ fn describe(tables: &Tables, application: &Application) -> Option<api::Preview> 
         has_password: !preview.password.is_empty(),
         release: application.current,
         commit: release.map(|release| release.origin.commit.clone()).unwrap_or_default(),
-        preparation: application.test_run.as_ref().map(|run| run.phase),
-        omissions: application.test_run.iter().flat_map(|run| run.omissions.clone()).collect(),
+        preparation: application.test_run().map(|run| run.phase),
+        omissions: application.test_run().iter().flat_map(|run| run.omissions.clone()).collect(),
         backup_time: if let PreviewData::Backup(time) = preview.data { Some(time) } else { None },
         data_error: if let PreviewData::Failed(error) = &preview.data { Some(error.clone()) } else { None },
     })
@@ -78,9 +78,10 @@ pub(crate) async fn down(
     caller: Caller,
     Path(original): Path<String>,
     body: JsonBody,
-) -> Result<(), ApiError> {
+) -> Result<Json<skep_api_types::operation::Started>, ApiError> {
     let api::PreviewRequest { name, .. } = parse(&body)?;
-    execute(&state, &caller, &original, PreviewCommand::Down(name_for(&original, &name))).await
+    let command = PreviewCommand::Down(name_for(&original, &name));
+    crate::operations::start(&state, &caller, Command::Preview { application: original, command }).await
 }
 
 pub(crate) async fn settings(

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::Json;
 use skep_api_types::node as api;
-use skep_api_types::volume_operation::Started;
+use skep_api_types::operation::Started;
 use skep_http::caller::now;
 use skep_http::json::{JsonBody, parse};
 use skep_http::lookup::find_node;
@@ -14,8 +14,6 @@ use skep_manager_core::nodes::quorum::Quorum;
 use skep_manager_core::nodes::reboots::{self, RebootCommand};
 use skep_model::{NodeId, NodeState};
 use skep_raft_store::{Tables, compute};
-
-use crate::volume_operations;
 
 pub(crate) async fn list(state: State) -> Result<Json<Vec<api::RebootStatus>>, ApiError> {
     let tables = state.swarm.manager().await?.read().await?;
@@ -61,7 +59,7 @@ pub(crate) async fn start(state: State, caller: Caller, body: JsonBody) -> Resul
     let manager = state.swarm.manager().await?;
     let nodes = select(&*manager.read().await?, &manager.quorum().await, manager.node(), &request)?;
     let command = RebootCommand::Start { nodes, options: request.options };
-    Ok(volume_operations::started(manager.execute(caller.principal(), Command::Reboot { command }).await?))
+    Ok(crate::operations::started(manager.execute(caller.principal(), Command::Reboot { command }).await?))
 }
 
 pub(crate) async fn upgrade(state: State, caller: Caller, body: JsonBody) -> Result<Json<Started>, ApiError> {
@@ -73,5 +71,5 @@ pub(crate) async fn upgrade(state: State, caller: Caller, body: JsonBody) -> Res
         binaries.insert(find_node(&tables, &name)?.id, digest);
     }
     let command = RebootCommand::Upgrade { binaries };
-    Ok(volume_operations::started(manager.execute(caller.principal(), Command::Reboot { command }).await?))
+    Ok(crate::operations::started(manager.execute(caller.principal(), Command::Reboot { command }).await?))
 }

@@ -7,13 +7,13 @@ use axum::body::Body;
 use axum::extract::Path;
 use axum::http::Method;
 use serde::Deserialize;
+use skep_api_types::operation::Started;
 use skep_api_types::volume_operation as api;
-use skep_api_types::volume_operation::{Started, VolumeOperationKind};
+use skep_api_types::volume_operation::VolumeOperationKind;
 use skep_http::query::Query;
 use skep_http::{ApiError, Caller, State, node_calls};
 use skep_manager_core::control::Command;
 use skep_manager_core::managed_volumes::{VolumeCommand, target};
-use skep_manager_core::outcome::Outcome;
 use skep_model::backup::Backup;
 use skep_model::volume_operation::{Phase, Request};
 use skep_model::work::Progress;
@@ -27,14 +27,9 @@ const PROGRESS_LEN_MAX: usize = 1024;
 
 /// Executes a command, and returns the batch of its operations.
 pub(crate) async fn start(state: &State, caller: &Caller, command: VolumeCommand) -> Result<Json<Started>, ApiError> {
-    Ok(started(state.swarm.manager().await?.execute(caller.principal(), Command::Volumes { command }).await?))
-}
-
-pub(crate) fn started(outcome: Outcome) -> Json<Started> {
-    Json(match outcome {
-        Outcome::Created(batch) => Started { batch },
-        Outcome::Done => Started::default(),
-    })
+    Ok(crate::operations::started(
+        state.swarm.manager().await?.execute(caller.principal(), Command::Volumes { command }).await?,
+    ))
 }
 
 /// Finds the node of an optional field of a request.
@@ -137,7 +132,7 @@ pub(crate) async fn progress_on(state: &State, tables: &Tables, node: NodeId, id
         return own.work().progress(id);
     }
     let fetch = async {
-        let path = format!("/skep/v1/operations/{id}/progress");
+        let path = format!("/skep/v1/volume-operations/{id}/progress");
         let body = node_calls::call(state, node, Method::GET, &path, Body::empty()).await.ok()?;
         serde_json::from_slice::<Progress>(&axum::body::to_bytes(body, PROGRESS_LEN_MAX).await.ok()?).ok()
     };

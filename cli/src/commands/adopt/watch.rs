@@ -1,19 +1,21 @@
 //! Shows the progress of an adoption, and of its way back.
 
 use anyhow::{Context as _, bail};
+use hyper::Method;
 use skep_adoption::Workload;
 use skep_api_types::adoption::Adoption;
 use skep_api_types::application::Application;
+use skep_api_types::operation::Started;
 use skep_model::adoption::AdoptionPhase;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::client::Client;
+use crate::client::{Client, read_json};
 use crate::commands::deployment;
 use crate::confirmation::confirm;
 use crate::converge::release::{self, application_path};
 use crate::operations::{format_duration, print_escaped};
 use crate::output::{ago, escape_controls, print_line, print_prose};
-use crate::watcher::{Amount, DETACHED, DetachArg, Watcher};
+use crate::watcher::{Amount, DetachArg, Watcher};
 
 const PATH: &str = "/skep/v1/adoptions";
 
@@ -49,12 +51,13 @@ const fn activity(phase: AdoptionPhase) -> Option<&'static str> {
     })
 }
 
-/// Prints the steps of an adoption, and returns it once it has ended.
-async fn follow(client: &Client, name: &str) -> anyhow::Result<Adoption> {
+/// Prints the steps of the operation `id`, which moves the application `name`. Returns the adoption once it has ended.
+async fn follow(client: &Client, name: &str, id: &str) -> anyhow::Result<Adoption> {
     let mut view = release::ReleaseView::default();
-    Watcher::new("skep operation ls")
+    Watcher::of_final_operation(id)
         .run(async |display| {
-            let adoption = find(client, name).await?.context("the cluster has forgotten the move")?;
+            let adoption = all(client).await?.into_iter().find(|adoption| adoption.operation == id);
+            let adoption = adoption.context("another move has begun since: see 'skep operation ls --all'")?;
             let Some(text) = activity(adoption.phase) else { return Ok(Some(adoption)) };
             let progress = adoption.progress.unwrap_or_default();
             display.show_amount(
@@ -76,11 +79,11 @@ async fn follow(client: &Client, name: &str) -> anyhow::Result<Adoption> {
 }
 
 /// Waits until Skep runs an application. Fails if it has gone back to Docker.
-pub(super) async fn until_adopted(client: &Client, name: &str, wait: DetachArg) -> anyhow::Result<()> {
+pub(super) async fn until_adopted(client: &Client, name: &str, id: &str, wait: DetachArg) -> anyhow::Result<()> {
     if wait.detach {
-        return print_prose(DETACHED);
+        return print_line(id);
     }
-    let adoption = follow(client, name).await?;
+    let adoption = follow(client, name, id).await?;
     if adoption.phase == AdoptionPhase::Returned {
         let cause = escape_controls(adoption.error.as_deref().unwrap_or("the move was cancelled"));
         let left = match (&adoption.copies[..], &adoption.error) {
@@ -97,7 +100,7 @@ pub(super) async fn until_adopted(client: &Client, name: &str, wait: DetachArg) 
 /// Deals with an application that is moving or has moved. Returns false if a new adoption can begin.
 pub(super) async fn resume(client: &Client, name: &str, wait: DetachArg) -> anyhow::Result<bool> {
     match find(client, name).await? {
-        Some(adoption) if !adoption.phase.has_ended() => until_adopted(client, name, wait).await?,
+        Some(adoption) if !adoption.phase.has_ended() => until_adopted(client, name, &adoption.operation, wait).await?,
         Some(adoption) if adoption.phase == AdoptionPhase::Adopted && adoption.has_services => {
             print_prose(&format!("Skep already runs {name}. 'skep adopt --undo -p {name}' gives it back to Docker."))?;
         }
@@ -167,11 +170,11 @@ pub(super) async fn undo(
     if is_dry_run {
         return Ok(());
     }
-    client.delete(&format!("{PATH}/{name}")).await?;
+    let Started { id } = &read_json(client.send(Method::DELETE, &format!("{PATH}/{name}")).await?).await?;
     if wait.detach {
-        return print_prose(DETACHED);
+        return print_line(id);
     }
-    let ended = follow(client, name).await?;
+    let ended = follow(client, name, id).await?;
     match (
         ended.phase,
         ended.error.filter(|error| adoption.phase == AdoptionPhase::Adopted || Some(error) != adoption.error.as_ref()),

@@ -1,8 +1,6 @@
 //! `skep node drain`: asks the cluster to drain a node, and shows the progress.
 
-use anyhow::{Context as _, bail};
-use skep_api_types::node::{DrainRequest, DrainStarted, Evacuation, Node};
-use skep_model::Availability;
+use skep_api_types::node::{DrainRequest, DrainStarted, Node};
 use skep_model::units::Nanos;
 
 use crate::client::{Client, escape};
@@ -38,14 +36,12 @@ pub(super) async fn run(client: &Client, args: NodeDrainArgs) -> anyhow::Result<
     left.iter().for_each(|list| print_warning(format!("the files of these bind mounts do not move: {list}")));
     print_effects(&started);
     if args.wait.detach {
-        return print_line(&started.batch);
+        return print_line(&started.id);
     }
 
     let name = escape_controls(&node.description.hostname);
-    let node = wait(client, &node, &started).await?.with_context(|| format!("node {name} was removed"))?;
-    if node.spec.availability != Availability::Drain {
-        bail!("the drain of {name} was cancelled by a change of the node, or by a user");
-    }
+    wait(client, &started).await?;
+    let node: Node = client.get(&format!("/nodes/{}", node.id)).await?;
     let state = if node.is_ready() { "" } else { " It is down, so its tasks may still run." };
     print_escaped(&format!("Drained {name}.{state} To use it again, run 'skep node activate {name}'."))
 }
@@ -55,31 +51,15 @@ pub(super) fn print_effects(started: &DrainStarted) {
     started.warnings.iter().for_each(|warning| print_warning(escape_controls(warning)));
 }
 
-/// Waits until a drain has ended, and prints the moves of volumes. Returns the node, unless it is gone. Fails if the
-/// drain has failed.
-pub(super) async fn wait(client: &Client, node: &Node, started: &DrainStarted) -> anyhow::Result<Option<Node>> {
-    let name = escape_controls(&node.description.hostname);
-    let (moves, found) = Watcher::of_operation(&started.batch)
+/// Waits until a drain or a removal has ended, and prints the moves of volumes. Fails unless it has succeeded.
+pub(super) async fn wait(client: &Client, DrainStarted { id, .. }: &DrainStarted) -> anyhow::Result<()> {
+    let (ended, moves) = Watcher::of_operation(id)
         .run(async |display| {
-            let found: Option<Node> = client.find(&format!("/nodes/{}", node.id)).await?;
-            let moves = operations::show_batch(client, display, &started.batch).await?;
-            let Some(Evacuation::InProgress { progress, .. }) =
-                found.as_ref().and_then(|node| node.evacuation.as_ref())
-            else {
-                return Ok(Some((moves, found)));
-            };
-            display.show("drain", &format!("{name}: {progress}"));
-            Ok(None)
+            let ended = operations::result(client, id, Some(display)).await?;
+            let moves = operations::show_batch(client, display, id).await?;
+            Ok(ended.map(|ended| (ended, moves)))
         })
         .await?;
     operations::succeeded(&moves).try_for_each(operations::print_move)?;
-
-    if let Some(Node { evacuation: Some(Evacuation::Failed { reason }), spec, .. }) = &found {
-        let reason = escape_controls(reason);
-        if spec.availability == Availability::Drain {
-            bail!("node {name} takes no more tasks, but {reason}. To use it again, run 'skep node activate {name}'");
-        }
-        bail!("node {name} was not drained, and keeps its remaining tasks: {reason}");
-    }
-    Ok(found)
+    operations::require_success(&ended)
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use skep_api_types::node::{RebootPlan, RebootRequest, RebootStatus};
-use skep_api_types::volume_operation::Started;
+use skep_api_types::operation::Started;
 use skep_model::reboot::{RebootOptions, RebootPhase};
 use skep_model::units::Nanos;
 
@@ -87,9 +87,9 @@ pub(super) async fn run(client: &Client, args: NodeRebootArgs) -> anyhow::Result
     confirm(args.yes, &format!("This reboots {}.", names.join(", then ")))?;
     let started: Started = client.post_json(REBOOTS_PATH, &request).await?;
     if args.wait.detach {
-        return print_prose("The cluster goes on by itself. 'skep node reboot' shows the progress.");
+        return print_line(&started.id);
     }
-    watch(client, &started.batch).await
+    watch(client, &started.id).await
 }
 
 fn print_plan(client: &Client, plan: &RebootPlan) -> anyhow::Result<()> {

@@ -1,10 +1,7 @@
 //! `skep node rm`: asks the cluster to drain and remove a node, and shows the progress.
 
-use std::time::{Duration, Instant};
-
-use anyhow::bail;
 use skep_api_types::managed_volume::VolumeCopy;
-use skep_api_types::node::{DrainStarted, Node, Removal, RemovalRequest};
+use skep_api_types::node::{DrainStarted, Node, RemovalRequest};
 use skep_model::managed_volume::CopyState;
 use skep_model::units::Nanos;
 
@@ -15,10 +12,7 @@ use crate::commands::volume::bind_mounts;
 use crate::commands::volume::copies::managed_volumes;
 use crate::confirmation::confirm;
 use crate::output::{CollectedErrors, escape_controls, print_line, print_note, print_prose, print_warning};
-use crate::watcher::{DETACHED, DetachArg, Interrupted, Watcher};
-
-/// How long to wait for the steps that follow the drain.
-const DEMOTION_TIMEOUT: Duration = Duration::from_secs(90);
+use crate::watcher::{DetachArg, Interrupted};
 
 #[derive(clap::Args)]
 pub(crate) struct NodeRemoveArgs {
@@ -81,12 +75,12 @@ async fn remove(client: &Client, node: &str, request: &RemovalRequest, args: &No
     bound.iter().for_each(|list| print_warning(format!("the files of these bind mounts leave the cluster: {list}")));
     drain::print_effects(&started);
     if args.wait.detach {
-        return print_prose(DETACHED);
+        return print_line(&started.id);
     }
-    if !started.batch.is_empty() {
-        drain::wait(client, &node, &started).await?;
+    // The ID is empty if a repeated request has found the node removed.
+    if !started.id.is_empty() {
+        drain::wait(client, &started).await?;
     }
-    wait_until_removed(client, &node, request.timeout.duration() + DEMOTION_TIMEOUT).await?;
     if gives_up_volumes {
         print_warning(format!("these volumes have left the cluster with {name}: {names}. See 'skep status'"));
     }
@@ -104,20 +98,4 @@ async fn remove(client: &Client, node: &str, request: &RemovalRequest, args: &No
         print_note(super::FORMER_MANAGER_HINT);
     }
     roles::show_changes(client, &before).await
-}
-
-async fn wait_until_removed(client: &Client, node: &Node, timeout: Duration) -> anyhow::Result<()> {
-    let name = &node.description.hostname;
-    let start = Instant::now();
-    Watcher::new("skep operation ls")
-        .run(async |_| {
-            let Some(found) = client.find::<Node>(&format!("/nodes/{}", node.id)).await? else { return Ok(Some(())) };
-            match found.removal {
-                None => bail!("the removal of {name} was cancelled by a change of the node, or by a user"),
-                Some(Removal::Failed { reason }) => bail!(escape_controls(&reason)),
-                Some(_) if start.elapsed() > timeout => bail!("{name} is not removed yet: see 'skep operation ls'"),
-                Some(_) => Ok(None),
-            }
-        })
-        .await
 }

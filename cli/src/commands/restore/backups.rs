@@ -2,7 +2,7 @@
 
 use skep_api_types::backup::{Backup, BackupList, RestoreRequest};
 use skep_api_types::managed_volume::{ManagedVolume, VolumeCopy};
-use skep_api_types::volume_operation::Started;
+use skep_api_types::operation::Started;
 use skep_model::managed_volume::CopyState;
 
 use super::RestoreArgs;

@@ -5,7 +5,8 @@ use std::time::SystemTime;
 use skep_api_types::managed_volume::{
     AcceptRequest, FailoverRequest, ManagedVolume, PromoteRequest, RecoverRequest, RecoveredCopy, VolumeCopy,
 };
-use skep_api_types::volume_operation::{Started, VolumeOperation};
+use skep_api_types::operation::Started;
+use skep_api_types::volume_operation::VolumeOperation;
 use skep_model::Timestamp;
 use skep_model::managed_volume::CopyState;
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use skep_image_spec::name::{familiar, repository};
+use skep_model::operation::Resource;
 use skep_model::owner::{Author, Grants, PortGrant, Trust};
 use skep_model::{Application, Extensible, Owner, Service, ServiceSpec};
 use skep_tables::Key;
@@ -70,7 +71,7 @@ pub(super) fn grant_and_trust(draft: &mut Draft<'_>) -> Result<(), ControlError>
         };
         let Some(reason) = confinement::reason_for_trust(tables, application) else { continue };
         let name = &application.name;
-        if application.preview.is_some() {
+        if application.preview().is_some() {
             return Err(ControlError::invalid(format!(
                 "a preview must not reach beyond itself, but {reason}. Change that in compose.preview.yaml"
             )));
@@ -150,7 +151,7 @@ fn add(
 pub(crate) fn update_access(draft: &mut Draft<'_>, name: &str, change: &AccessChange) -> Result<(), ControlError> {
     let found =
         draft.tables().applications.by_name(name).ok_or_else(|| ControlError::not_found("application", name))?;
-    if found.copy_of.is_some() {
+    if found.original().is_some() {
         return Err(ControlError::invalid(format!("application {name} is temporary, and gets no further rights")));
     }
     let mut application = Application::clone(found);
@@ -168,9 +169,9 @@ pub(crate) fn update_access(draft: &mut Draft<'_>, name: &str, change: &AccessCh
 
     let conflict = |reason| ControlError::new(ControlErrorKind::Conflict, format!("cannot update {name}: {reason}"));
     if application.trust == Trust::Trusted && change.trust == Some(Trust::Confined) {
-        if application.rollout.is_some() {
-            return Err(conflict("a release is being deployed".to_owned()));
-        }
+        // A rollback could bring back a release that needs the trust.
+        let title = format!("confinement of {name}");
+        crate::operations::require_unclaimed(draft.base(), Resource::Application(application.id), &title)?;
         if let Some(reason) = confinement::reason_for_trust(draft.tables(), &application)
             .or_else(|| confinement::reason_in_tasks(draft.tables(), found))
         {

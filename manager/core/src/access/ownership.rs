@@ -18,9 +18,9 @@ use crate::plan::draft::Draft;
 /// Returns the application with this name, and creates it if it does not exist.
 pub(crate) fn ensure_application(draft: &mut Draft<'_>, name: &str) -> Result<Arc<Application>, ControlError> {
     if let Some(found) = draft.tables().applications.by_name(name) {
-        if found.preview.is_some() {
+        if found.preview().is_some() {
             return Err(ControlError::invalid(format!("application {name} is a preview: use 'skep preview up'")));
-        } else if found.copy_of.is_some() {
+        } else if found.original().is_some() {
             return Err(ControlError::invalid(format!("application {name} is temporary: choose another name")));
         }
         return Ok(found.clone());
@@ -38,8 +38,8 @@ pub fn deployers(tables: &Tables, owner: Owner) -> impl Iterator<Item = &Arc<Use
 
 /// Returns the previews of an application, also those that are being removed.
 pub fn previews_of(tables: &Tables, original: ApplicationId) -> impl Iterator<Item = (&Arc<Application>, &Preview)> {
-    let copies = tables.applications.find(Key::Preview).filter(move |copy| copy.copy_of == Some(original));
-    copies.filter_map(|copy| Some((copy, copy.preview.as_ref()?)))
+    let copies = tables.applications.find(Key::Preview).filter(move |copy| copy.original() == Some(original));
+    copies.filter_map(|copy| Some((copy, copy.preview()?)))
 }
 
 /// Returns whether an application has a preview with this name that is not being removed.
@@ -151,7 +151,7 @@ pub(crate) fn is_in_use(tables: &Tables, application: &Application) -> bool {
         || tables.managed_volumes.has(key())
         || tables.git_sources.has(key())
         || !application.registry_logins.is_empty()
-        || application.preview.as_ref().is_some_and(|preview| !preview.is_removing())
+        || application.preview().is_some_and(|preview| !preview.is_removing())
         || previews_of(tables, application.id).next().is_some()
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use skep_model::application::ApplicationKind;
 use skep_model::budget::Budget;
 use skep_model::name::fit_object_name;
 use skep_model::preview::PreviewLimits;
@@ -24,8 +25,8 @@ const PAYLOAD_KIB_MAX: usize = 32 << 10;
 /// the preview's data.
 #[must_use]
 pub fn of<'a>(tables: &'a Tables, application: &Application) -> Option<&'a PreviewLimits> {
-    application.preview.as_ref().filter(|_| application.test_run.is_none())?;
-    Some(&tables.applications.get(application.copy_of?)?.preview_settings.as_ref()?.limits)
+    let ApplicationKind::Preview { original, preparation: None, .. } = application.kind else { return None };
+    Some(&tables.applications.get(original)?.preview_settings.as_ref()?.limits)
 }
 
 /// Returns the budget for the containers of an owner, if it is a preview.

@@ -187,7 +187,7 @@ fn changed_applications(draft: &Draft<'_>) -> Vec<Application> {
         }
     }
     let applications = owners.into_iter().filter_map(|owner| tables.application(owner));
-    applications.filter(|found| found.copy_of.is_none()).map(|found| Application::clone(found)).collect()
+    applications.filter(|found| found.original().is_none()).map(|found| Application::clone(found)).collect()
 }
 
 /// Adds the routes and ports that an admin's command has changed to [`Application::admin_protection`].

@@ -2,6 +2,7 @@
 
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
 use skep_model::registry_login::RegistryLogin;
+use skep_model::remedy::Remedy;
 use skep_model::{Application, Cluster, Extensible, Owner, Timestamp};
 use skep_tables::Tables;
 
@@ -36,9 +37,9 @@ pub fn all(tables: &Tables) -> impl Iterator<Item = (Option<&Application>, &Regi
 /// Returns the logins that an owner may use, its own first. A temporary copy has those of its original.
 pub fn of_owner(tables: &Tables, owner: Owner) -> impl Iterator<Item = &RegistryLogin> {
     let application = tables.application(owner);
-    let is_preview = application.is_some_and(|application| application.preview.is_some());
+    let is_preview = application.is_some_and(|application| application.preview().is_some());
     let original =
-        application.and_then(|application| tables.applications.get(application.copy_of.unwrap_or(application.id)));
+        application.and_then(|application| tables.applications.get(application.original().unwrap_or(application.id)));
     let own = original.into_iter().flat_map(|original| &original.registry_logins);
     let of_cluster = tables.cluster().into_iter().flat_map(|cluster| &cluster.registry_logins);
     own.chain(of_cluster).filter(move |login| login.is_for_previews || !is_preview)
@@ -97,8 +98,6 @@ pub(crate) fn problems(tables: &Tables) -> impl Iterator<Item = Problem> {
         let title = format!("cannot renew the password for registry {}", login.registry);
         Problem::new("the command that prints the password has failed")
             .about(subject, ProblemKind::RegistryLogin(login.registry.clone()), title)
-            .with_remedy(
-                "Pulls fail once it has expired. 'skep registry ls' shows the error of its command.".to_owned(),
-            )
+            .with_remedy(Remedy::run("Before the password expires, see its command's error", "skep registry ls"))
     })
 }

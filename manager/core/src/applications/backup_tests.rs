@@ -11,8 +11,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_model::application::ApplicationKind;
 use skep_model::backup_test::{ScheduledTest, TEST_TIMEOUT_DEFAULT, TestPhase, TestResult, TestRun, TestSpec};
 use skep_model::name::scoped_service_name;
+use skep_model::operation::OperationResult;
 use skep_model::owner::Grants;
 use skep_model::preview::{Preview, PreviewData};
 use skep_model::schedule::Schedule;
@@ -27,7 +29,7 @@ use skep_tables::{Key, Tables, Transaction};
 
 use crate::applications::{Readiness, progress, temporary};
 use crate::managed_volumes;
-use crate::outcome::{ControlError, ControlErrorKind, Outcome};
+use crate::outcome::{ControlError, Outcome};
 use crate::plan::draft::Draft;
 use crate::plan::entry_limits::ENTRY_LEN_MAX;
 use crate::plan::wakeup::NextWakeup;
@@ -59,7 +61,7 @@ pub(crate) fn execute(
     command: TestCommand,
 ) -> Result<Outcome, ControlError> {
     let tables = draft.base();
-    let found = tables.applications.by_name(name).filter(|found| found.copy_of.is_none());
+    let found = tables.applications.by_name(name).filter(|found| found.original().is_none());
     let application = found.ok_or_else(|| ControlError::not_found("application", name))?;
     let refuse = |error: ControlError| {
         ControlError::new(error.reason, format!("cannot test the backups of application {name}: {error}"))
@@ -95,9 +97,9 @@ pub(crate) fn cancel(draft: &mut Draft<'_>, id: OperationId, cause: &str) -> Res
     let Some(copy) = draft.base().applications.find(Key::Testing).find(|copy| batch_of(copy.id) == id) else {
         return Ok(());
     };
-    match copy.test_run.as_ref().filter(|run| run.phase != TestPhase::Removing) {
-        Some(run) if copy.preview.is_some() => end(draft, copy, run, Some(cause.to_owned()), None),
-        Some(_) => enter(draft, copy, TestPhase::Removing, None),
+    match copy.test_run().filter(|run| run.phase != TestPhase::Removing) {
+        Some(run) if copy.preview().is_some() => end(draft, copy, run, Some(cause.to_owned()), None),
+        Some(run) => begin_removal(draft, copy, run, OperationResult::Cancelled, None),
         None => Ok(()),
     }
 }
@@ -105,8 +107,8 @@ pub(crate) fn cancel(draft: &mut Draft<'_>, id: OperationId, cause: &str) -> Res
 /// Returns the temporary copies that exist for tests of an application.
 pub fn runs<'a>(tables: &'a Tables, original: &Application) -> Vec<(&'a Application, &'a TestRun)> {
     let copies = tables.applications.find(Key::Testing);
-    let copies = copies.filter(|copy| copy.copy_of == Some(original.id) && copy.preview.is_none());
-    copies.filter_map(|copy| Some((&**copy, copy.test_run.as_ref()?))).collect()
+    let copies = copies.filter(|copy| copy.original() == Some(original.id) && copy.preview().is_none());
+    copies.filter_map(|copy| Some((&**copy, copy.test_run()?))).collect()
 }
 
 fn running<'a>(tables: &'a Tables, original: &Application) -> Option<(&'a Application, &'a TestRun)> {
@@ -149,14 +151,7 @@ fn writes_to_volume(service: &Service) -> bool {
 fn start(draft: &mut Draft<'_>, original: &Application, id: ApplicationId, spec: TestSpec) -> Result<(), ControlError> {
     let tables = draft.base();
     check_spec(tables, original, &spec)?;
-    if running(tables, original).is_some() {
-        let message = "another test is in progress: see 'skep operation ls'";
-        return Err(ControlError::new(ControlErrorKind::Conflict, message));
-    }
-
-    let copy = temporary::create(draft, original, id, "test")?;
-    // Writing the original makes one of two tests fail that start at the same time.
-    draft.put(original.clone())?;
+    let copy = temporary::create(draft, original, id, TestRun::new(spec.clone(), draft.now()))?;
     start_restore(draft, original, copy, spec)
 }
 
@@ -172,16 +167,9 @@ pub(crate) fn start_restore(
     let restores = managed_volumes::temporary::restore(draft, batch_of(id), &copy.volumes)?;
     copy.omissions.extend(restores.empty.iter().map(|name| format!("volume {name} has no backups, and starts empty")));
     spec.service = service.map(|service| copy.services[&service.spec.name].clone());
-    let run = TestRun {
-        spec,
-        phase: TestPhase::Restoring,
-        since: draft.now(),
-        backup_time: restores.backup_time,
-        omissions: copy.omissions,
-        failed_task: None,
-    };
-    draft.put(Application { test_run: Some(run), ..copy.application })?;
-
+    let run =
+        TestRun { backup_time: restores.backup_time, omissions: copy.omissions, ..TestRun::new(spec, draft.now()) };
+    draft.put(copy.application.with_test_run(run))?;
     if encoding::encode(&draft.transaction()).len() > 2 * ENTRY_LEN_MAX {
         return Err(ControlError::invalid("its secrets and configs are too large to be copied"));
     }
@@ -196,15 +184,14 @@ fn batch_of(test: ApplicationId) -> OperationId {
 /// Returns the next step of one test, or the start of one that is due.
 pub fn plan(tables: &Tables, now: Timestamp) -> (Transaction, NextWakeup) {
     let mut wakeup = NextWakeup::default();
-    let is_removed_preview =
-        |application: &&Arc<Application>| application.preview.as_ref().is_some_and(Preview::is_removing);
+    let is_removed_preview = |application: &&Arc<Application>| application.preview().is_some_and(Preview::is_removing);
     for application in tables.applications.find(Key::Testing).filter(|application| !is_removed_preview(application)) {
         let mut draft = Draft::new(tables, now);
-        let step = match &application.test_run {
+        let step = match application.test_run() {
             Some(run) => advance(&mut draft, application, run, &mut wakeup),
             None => start_if_due(&mut draft, application, &mut wakeup),
         };
-        match step.map(|()| draft.transaction()) {
+        match step.map(|()| crate::operations::transaction_of(&draft)) {
             Ok(transaction) if transaction.is_empty() => {}
             Ok(transaction) => return (transaction, wakeup),
             Err(error) => tracing::error!(application.name, error = with_causes(&error), "cannot plan a backup test"),
@@ -269,7 +256,7 @@ fn advance(
     let limit = run.spec.timeout.unwrap_or(TEST_TIMEOUT_DEFAULT).duration();
     let (progress, timeout) = match run.phase {
         TestPhase::Removing => return remove(draft, copy, run, wakeup),
-        _ if copy.preview.is_some() && !may_get_data(tables, copy) => {
+        _ if copy.preview().is_some() && !may_get_data(tables, copy) => {
             return end(draft, copy, run, Some("an admin has taken the permission back".to_owned()), None);
         }
         TestPhase::Restoring => (of_operations(tables, copy, "the restore"), RESTORE_TIMEOUT),
@@ -285,17 +272,17 @@ fn advance(
         (Progress::Waiting(..), _) => Ok(()),
         (Progress::Failed(error, task), _) => end(draft, copy, run, Some(error), task),
         // A preview only starts the services of the original to clean the data.
-        (Progress::Done, _) if copy.preview.is_some() && run.spec.command.is_empty() => {
+        (Progress::Done, _) if copy.preview().is_some() && run.spec.command.is_empty() => {
             end(draft, copy, run, None, None)
         }
-        (Progress::Done, TestPhase::Restoring) => enter(draft, copy, TestPhase::Starting, None),
+        (Progress::Done, TestPhase::Restoring) => enter(draft, copy, run, TestPhase::Starting),
         (Progress::Done, TestPhase::Starting) if !run.spec.command.is_empty() => start_command(draft, copy, run),
         (Progress::Done, _) => end(draft, copy, run, None, None),
     }
 }
 
 fn may_get_data(tables: &Tables, preview: &Application) -> bool {
-    let settings = preview.copy_of.and_then(|id| tables.applications.get(id)?.preview_settings.as_ref());
+    let settings = preview.original().and_then(|id| tables.applications.get(id)?.preview_settings.as_ref());
     settings.is_some_and(|settings| settings.data.is_some())
 }
 
@@ -341,7 +328,7 @@ fn of_services(
     }
     // A service's own `update_config.monitor` can be too short for this test.
     let tasks = all.iter().flat_map(|(service, _)| tables.tasks_of_service(service.id));
-    let last_start = tasks.filter_map(|task| task.running_since).max().filter(|_| copy.preview.is_none());
+    let last_start = tasks.filter_map(|task| task.running_since).max().filter(|_| copy.preview().is_none());
     let has_lasted = last_start.is_none_or(|start| wakeup.has_passed(start, MONITOR_PERIOD, now));
     match verdict(tables, &all, is_overdue, wakeup) {
         Verdict::Working if has_lasted => Progress::Done,
@@ -360,7 +347,7 @@ fn of_services(
 
 /// Returns whether the service of which `copied` is the copy has a running task.
 fn original_runs(tables: &Tables, copy: &Application, copied: &Service) -> bool {
-    let Some(original) = copy.copy_of.and_then(|id| tables.applications.get(id)) else { return false };
+    let Some(original) = copy.original().and_then(|id| tables.applications.get(id)) else { return false };
     let found = services_of(tables, original)
         .find(|service| temporary::service_name(original, &copy.name, &service.spec.name) == copied.spec.name);
     found.is_some_and(|service| tables.tasks_of_service(service.id).any(|task| task.status.state == TaskState::Running))
@@ -383,17 +370,21 @@ fn start_command(draft: &mut Draft<'_>, copy: &Application, run: &TestRun) -> Re
         batch: batch_of(copy.id),
         ..VolumeOperation::new(OperationId::random(), request, draft.now())
     })?;
-    enter(draft, copy, TestPhase::Checking, None)
+    enter(draft, copy, run, TestPhase::Checking)
 }
 
-fn enter(
+fn enter(draft: &mut Draft<'_>, copy: &Application, run: &TestRun, phase: TestPhase) -> Result<(), ControlError> {
+    draft.put(copy.with_test_run(TestRun { phase, since: draft.now(), ..run.clone() }))
+}
+
+fn begin_removal(
     draft: &mut Draft<'_>,
     copy: &Application,
-    phase: TestPhase,
+    run: &TestRun,
+    result: OperationResult,
     failed_task: Option<TaskId>,
 ) -> Result<(), ControlError> {
-    let test_run = copy.test_run.clone().map(|run| TestRun { phase, since: draft.now(), failed_task, ..run });
-    draft.put(Application { test_run, ..copy.clone() })
+    enter(draft, copy, &TestRun { result: Some(result), failed_task, ..run.clone() }, TestPhase::Removing)
 }
 
 /// Stores the result of a test, and begins to remove its copy.
@@ -404,12 +395,13 @@ fn end(
     error: Option<String>,
     failed_task: Option<TaskId>,
 ) -> Result<(), ControlError> {
-    if let Some(preview) = &copy.preview {
+    let outcome = error.clone().map_or(OperationResult::Succeeded, OperationResult::Failed);
+    if let Some(preview) = copy.preview() {
         let data = error.map_or(PreviewData::Backup(run.backup_time), PreviewData::Failed);
-        let ended = Application { preview: Some(Preview { data, ..preview.clone() }), ..copy.clone() };
-        return enter(draft, &ended, TestPhase::Removing, failed_task);
+        let ended = copy.with_preview(Preview { data, ..preview.clone() });
+        return begin_removal(draft, &ended, run, outcome, failed_task);
     }
-    if let Some(original) = copy.copy_of.and_then(|id| draft.base().applications.get(id)) {
+    if let Some(original) = copy.original().and_then(|id| draft.base().applications.get(id)) {
         let result = TestResult { id: copy.id, ended_at: draft.now(), backup_time: run.backup_time, error };
         let mut original = Application::clone(original);
         if result.error.is_none() {
@@ -418,7 +410,7 @@ fn end(
         original.backup_tests.last = Some(result);
         draft.put(original)?;
     }
-    enter(draft, copy, TestPhase::Removing, failed_task)
+    begin_removal(draft, copy, run, outcome, failed_task)
 }
 
 fn remove(
@@ -431,8 +423,18 @@ fn remove(
         return Ok(());
     }
     cancel_operations(draft, copy)?;
-    let Some(preview) = &copy.preview else { return temporary::remove(draft, copy) };
+    let is_done = match copy.preview() {
+        None => temporary::remove(draft, copy)?,
+        Some(preview) => clear_preview(draft, copy, preview)?,
+    };
+    match run.result.clone() {
+        Some(result) if is_done => crate::operations::end_in(draft, batch_of(copy.id), result),
+        Some(_) | None => Ok(()),
+    }
+}
 
+/// Takes the next step in removing the services that have cleaned a preview's data. Returns whether it was the last one.
+fn clear_preview(draft: &mut Draft<'_>, copy: &Application, preview: &Preview) -> Result<bool, ControlError> {
     // Nothing of the original may be left when the deployers get access, apart from the cleaned data.
     let mut is_done = temporary::clear(draft, copy)?;
     if !matches!(preview.data, PreviewData::Backup(_)) {
@@ -441,9 +443,13 @@ fn remove(
     }
     if is_done {
         let grants = Grants { domains: copy.grants.domains.clone(), ..Grants::default() };
-        draft.put(Application { test_run: None, grants, ..copy.clone() })?;
+        let mut ready = Application { grants, ..copy.clone() };
+        if let ApplicationKind::Preview { preparation, .. } = &mut ready.kind {
+            *preparation = None;
+        }
+        draft.put(ready)?;
     }
-    Ok(())
+    Ok(is_done)
 }
 
 /// Deletes the operations for a copy. A node cancels the work of an operation that no longer exists.

@@ -18,6 +18,7 @@ use super::{directories, predecessors, probation, sharing, versions};
 use crate::access::ownership::{deployers, ensure_application};
 use crate::access::{self, Rights, owned_images};
 use crate::managed_volumes::rename;
+use crate::operations;
 use crate::outcome::{ControlError, ControlErrorKind};
 use crate::plan::draft::Draft;
 use crate::queries::releases::{release, releases, services_of};
@@ -213,7 +214,10 @@ fn release_changes(
     }
 
     if !deployment.force {
-        check_no_rollout(tables, application, "wait until it has ended, or add --replace")?;
+        operations::require_claims(tables, &operations::deployment_of(application)).map_err(|error| {
+            let hint = if application.rollout.is_some() { ". --replace replaces that deployment" } else { "" };
+            ControlError::new(error.reason, format!("{error}{hint}"))
+        })?;
         check_no_newer_release(tables, application, deployment.based_on)?;
         if deployment.follows_compose {
             check_no_interrupted_job(draft, application)?;
@@ -339,18 +343,6 @@ fn restart_stalled(
         }
     }
     Ok(())
-}
-
-/// Fails while a release of the application is being deployed. `advice` ends the message.
-pub(super) fn check_no_rollout(tables: &Tables, application: &Application, advice: &str) -> Result<(), ControlError> {
-    let current = release(tables, application, application.current);
-    let Some(other) = current.filter(|current| current.state == ReleaseState::Deploying) else { return Ok(()) };
-    let user = &other.origin.user;
-    let number = other.number;
-    let name = &application.name;
-    let message =
-        format!("another deployment is in progress: {user} is deploying release {number} of {name}; {advice}");
-    Err(ControlError::new(ControlErrorKind::Unavailable, message))
 }
 
 /// The parts of a release that depend on the command.

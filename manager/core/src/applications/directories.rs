@@ -10,6 +10,7 @@ use skep_model::managed_volume::CopyState;
 use skep_model::node_path::NodePath;
 use skep_model::owner::NAMESPACE_LABEL;
 use skep_model::project::{FILES_REPOSITORY, ProjectDirectory, directory_volume};
+use skep_model::remedy::Remedy;
 use skep_model::{Application, ManagedVolume, ManagedVolumeId, ServiceMode, ServiceSpec};
 use skep_tables::{Key, Tables};
 
@@ -94,18 +95,19 @@ fn check_replacement(
     else {
         return Ok(());
     };
-    let (evidence, mut commands) = reverted::other_data(volume, copy);
+    let (evidence, other_data) = reverted::other_data(volume, copy);
     // As in Compose, 'rm -r data' resets a database that has no other copy.
-    if commands.is_empty() && old.path == new.path || deployment.answers.get(&volume.name) == Some(&None) {
+    if other_data.is_empty() && old.path == new.path || deployment.answers.get(&volume.name) == Some(&None) {
         return Ok(());
     }
-    commands.push(format!("go on with the files that are in ./{path} now with 'skep up --new-volumes'"));
+    let remedy =
+        other_data.or(Remedy::run(format!("Go on with the files that are in ./{path} now"), "skep up --new-volumes"));
     let evidence: String = evidence.iter().map(|fact| format!("; {fact}")).collect();
     Err(ControlError::invalid(format!(
         "nothing was deployed: the directory {} of volume {} was deleted, moved or replaced{evidence}. Put it back, or {}",
         old.path,
         volume.name,
-        commands.join(", or ")
+        remedy.as_clause()
     )))
 }
 

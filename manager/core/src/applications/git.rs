@@ -92,6 +92,7 @@ pub(crate) fn report(draft: &mut Draft<'_>, id: GitSourceId, report: GitReport) 
         }
         GitReport::End { run, state, facts } => runs::end(draft.base(), &mut source, run, state, facts, draft.now()),
     }
+    runs::end_operations(draft, found, &source)?;
     draft.put(source).map(|()| Outcome::Done)
 }
 

@@ -42,7 +42,7 @@ pub fn due_services(tables: &Tables, now: Timestamp) -> Option<(Vec<Arc<Service>
     let last = cluster.image_check.checked_at.max(cluster.meta.created_at);
     if last > now || now.since(last) >= interval {
         let is_lasting = |service: &&Arc<Service>| {
-            let is_copy = tables.application(service.owner).is_some_and(|application| application.copy_of.is_some());
+            let is_copy = tables.application(service.owner).is_some_and(|application| application.original().is_some());
             !service.removed && service.one_off.is_none() && !is_copy
         };
         return Some((tables.services.iter().filter(is_lasting).cloned().collect(), true));

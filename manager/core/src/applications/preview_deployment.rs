@@ -25,10 +25,10 @@ const DRAIN_TIMEOUT: Nanos = Nanos::from_secs(5);
 /// Returns the preview with this application name, if it can take a deployment.
 pub(super) fn find(tables: &Tables, name: &str) -> Result<Arc<Application>, ControlError> {
     let found = tables.applications.by_name(name);
-    let obstacle = match found.and_then(|found| Some((found, found.preview.as_ref()?))) {
+    let obstacle = match found.and_then(|found| Some((found, found.preview()?))) {
         None => "it has expired, or was removed",
         Some((_, preview)) if preview.is_removing() => "it is being removed",
-        Some((found, _)) if found.test_run.is_some() => "its data is still being prepared",
+        Some((found, _)) if found.test_run().is_some() => "its data is still being prepared",
         Some((_, Preview { stop_reason: Some(reason), .. })) => reason,
         Some((_, Preview { data: PreviewData::Failed(_), .. })) => "it has not got its data",
         Some((found, _)) => return Ok(found.clone()),
@@ -43,7 +43,7 @@ pub(super) fn adapt(
     deployment: &Deployment,
     notes: &mut Notes,
 ) -> Result<Option<Deployment>, ControlError> {
-    let Some(preview) = &application.preview else { return Ok(None) };
+    let Some(preview) = application.preview() else { return Ok(None) };
     if deployment.trust {
         return Err(ControlError::invalid("a preview cannot be trusted"));
     }
@@ -81,14 +81,12 @@ pub(super) fn adapt(
 
 /// Fails if a command for a single service would give a preview what its deployments leave out.
 pub(crate) fn check_service(tables: &Tables, owner: Owner, spec: &ServiceSpec) -> Result<(), ControlError> {
-    let Some(application) = tables.application(owner).filter(|application| application.preview.is_some()) else {
+    let Some(application) = tables.application(owner).filter(|application| application.preview().is_some()) else {
         return Ok(());
     };
     let password = preview_limits::password_secret(application);
     let is_open = |route: &Route| route.basic_auth.as_ref().is_none_or(|secret| secret.name != password);
-    if application.preview.as_ref().is_some_and(|preview| !preview.password.is_empty())
-        && spec.routes.iter().any(is_open)
-    {
+    if application.preview().is_some_and(|preview| !preview.password.is_empty()) && spec.routes.iter().any(is_open) {
         return Err(ControlError::forbidden(format!("all routes of {} must ask for its password", application.name)));
     }
 

@@ -9,8 +9,10 @@ mod first_deployment;
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_model::application::ApplicationKind;
 use skep_model::backup_test::TestSpec;
 use skep_model::name::check_object_name;
+use skep_model::operation::OperationResult;
 use skep_model::owner::Grants;
 use skep_model::preview::{self, DataGrant, Preview, PreviewData, PreviewLimits, PreviewSettings};
 use skep_model::route::check_host;
@@ -20,6 +22,7 @@ use skep_tables::{Key, Tables, Transaction};
 
 use crate::access::ownership::previews_of;
 use crate::applications::{backup_tests, temporary};
+use crate::operations;
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
 use crate::plan::draft::Draft;
 use crate::plan::wakeup::NextWakeup;
@@ -81,7 +84,7 @@ pub(crate) fn execute(
         PreviewCommand::Up(request) => up(draft, original, ApplicationId::from_u128(id), request)?,
         PreviewCommand::Down(name) => {
             let found = find(tables, original.id, &name).ok_or_else(|| ControlError::not_found("preview", &name))?;
-            start_removal(draft, found)?;
+            return down(draft, found);
         }
         PreviewCommand::Configure(change) => {
             let preview_settings = Some(changed_settings(tables, original, change)?);
@@ -92,7 +95,7 @@ pub(crate) fn execute(
 }
 
 fn find_original<'a>(tables: &'a Tables, name: &str) -> Result<&'a Arc<Application>, ControlError> {
-    let found = tables.applications.by_name(name).filter(|found| found.copy_of.is_none());
+    let found = tables.applications.by_name(name).filter(|found| found.original().is_none());
     found.ok_or_else(|| ControlError::not_found("application", name))
 }
 
@@ -105,7 +108,7 @@ pub fn find<'a>(tables: &'a Tables, original: ApplicationId, name: &str) -> Opti
 /// Returns whether a preview has got nothing but images, and has no failure to show.
 #[must_use]
 pub fn is_empty(tables: &Tables, application: &Application) -> bool {
-    let Some(preview) = &application.preview else { return false };
+    let Some(preview) = application.preview() else { return false };
     let key = || Key::Owner(application.owner());
     let has_objects = tables.releases.has(key()) || tables.services.has(key()) || tables.managed_volumes.has(key());
     matches!(preview.data, PreviewData::Own | PreviewData::Wanted(_)) && preview.stop_reason.is_none() && !has_objects
@@ -163,8 +166,8 @@ fn up(
     } else if is_stopping(tables, &application) {
         return Err(conflict("is still being stopped: try again in a moment"));
     }
-    let is_preparing = application.test_run.is_some();
-    let preview = application.preview.as_mut().expect("both are previews");
+    let is_preparing = application.test_run().is_some();
+    let preview = application.preview_mut().expect("both are previews");
     if preview.is_removing() {
         return Err(conflict("is still being removed: try again in a moment"));
     }
@@ -232,7 +235,8 @@ fn new_preview(
         stop_reason: None,
         pending: None,
     };
-    Ok(Application { id, grants, copy_of: Some(original.id), preview: Some(preview), ..Application::new(&application) })
+    let kind = ApplicationKind::Preview { original: original.id, preview, preparation: None };
+    Ok(Application { id, kind, grants, ..Application::new(&application) })
 }
 
 /// Returns the application `source`, if an admin has allowed the previews to get its data.
@@ -322,10 +326,27 @@ fn check_limits(limits: &PreviewLimits) -> Result<(), ControlError> {
     Ok(())
 }
 
+/// Starts to remove a preview for a user. The outcome is the ID of the operation.
+pub(crate) fn down(draft: &mut Draft<'_>, application: &Application) -> Result<Outcome, ControlError> {
+    start_removal(draft, application)?;
+    Ok(Outcome::Created(operations::preview_removal_id(application.id).to_string()))
+}
+
+/// Takes the next step in removing a preview.
+fn remove(draft: &mut Draft<'_>, application: &Application) -> Result<(), ControlError> {
+    backup_tests::cancel_operations(draft, application)?;
+    if temporary::remove(draft, application)? {
+        operations::end_in(draft, operations::preview_removal_id(application.id), OperationResult::Succeeded)?;
+    }
+    Ok(())
+}
+
 /// Cancels a preview's rollout, and marks the preview so that [`plan`] removes it.
 pub(crate) fn start_removal(draft: &mut Draft<'_>, application: &Application) -> Result<(), ControlError> {
     let mut marked = Application { rollout: None, probations: Vec::new(), ..application.clone() };
-    marked.preview.iter_mut().for_each(|preview| preview.expires = Timestamp::NEVER);
+    if let Some(preview) = marked.preview_mut() {
+        preview.expires = Timestamp::NEVER;
+    }
     draft.put(marked)
 }
 
@@ -333,22 +354,21 @@ pub(crate) fn start_removal(draft: &mut Draft<'_>, application: &Application) ->
 pub fn plan(tables: &Tables, now: Timestamp) -> (Transaction, NextWakeup) {
     let mut wakeup = NextWakeup::default();
     for application in tables.applications.find(Key::Preview) {
-        let Some(preview) = &application.preview else { continue };
+        let Some(preview) = application.preview() else { continue };
         let mut draft = Draft::new(tables, now);
         let step = if preview.is_removing() {
-            backup_tests::cancel_operations(&mut draft, application)
-                .and_then(|()| temporary::remove(&mut draft, application))
+            remove(&mut draft, application)
         } else if preview.expires <= now
             || is_empty(tables, application) && wakeup.has_passed(application.meta.updated_at, BUILD_TIME_MAX, now)
         {
             start_removal(&mut draft, application)
-        } else if preview.pending.is_some() && application.test_run.is_none() {
+        } else if preview.pending.is_some() && application.test_run().is_none() {
             first_deployment::resume(&mut draft, application, preview)
         } else {
             wakeup.request(preview.expires);
             enforcement::step(&mut draft, application, preview)
         };
-        match step.map(|()| draft.transaction()) {
+        match step.map(|()| operations::transaction_of(&draft)) {
             Ok(transaction) if transaction.is_empty() => {}
             Ok(transaction) => return (transaction, wakeup),
             Err(error) => {

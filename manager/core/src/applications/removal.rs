@@ -6,22 +6,25 @@ use std::collections::BTreeSet;
 
 use skep_model::application::Removal;
 use skep_model::managed_volume::CopyState;
+use skep_model::operation::OperationResult;
 use skep_model::owner::Trust;
-use skep_model::{Application, ManagedVolumeId, ObjectKey};
+use skep_model::{Application, ManagedVolumeId, ObjectKey, OperationId};
 use skep_tables::{Key, Tables, Transaction};
 
 use crate::access::{confinement, ownership};
 use crate::managed_volumes::commands::remove_volume;
+use crate::operations;
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
 use crate::plan::draft::Draft;
 use crate::queries::releases::{releases, services_of};
 use crate::services::{csi_volume, network, payload, service};
 
 /// Removes the services and releases of an application, and marks it for [`finish`]. `volumes` are the names of
-/// the volumes to delete, too.
+/// the volumes to delete, too. Returns the ID of the operation, which is `new` unless a removal is in progress.
 pub(crate) fn start(
     tables: &Tables,
     tx: &mut Transaction,
+    new: u128,
     name: &str,
     volumes: BTreeSet<String>,
 ) -> Result<Outcome, ControlError> {
@@ -44,15 +47,17 @@ pub(crate) fn start(
     for release in releases(tables, application) {
         tx.delete(ObjectKey::Release(release.id), release.meta.version);
     }
+    let operation =
+        application.removal.as_ref().map_or_else(|| OperationId::from_u128(new), |running| running.operation);
     tx.update(Application {
         current: 0,
         rollout: None,
         probations: Vec::new(),
-        removal: Some(Removal { volumes }),
+        removal: Some(Removal { operation, volumes }),
         images: Vec::new(),
         ..Application::clone(application)
     });
-    Ok(Outcome::Done)
+    Ok(Outcome::Created(operation.to_string()))
 }
 
 /// Returns the names of an application's volumes that exist on a node or in a storage system.
@@ -73,7 +78,7 @@ pub(super) fn finish(draft: &mut Draft<'_>, application: &Application, removal: 
     let mut finished = Application { removal: None, ..application.clone() };
     let tables = draft.tables().clone();
     let key = || Key::Owner(application.owner());
-    // If `docker stack deploy` has created services in the meantime, they need the objects.
+    // If `docker stack deploy` has created services in the meantime, they need the objects. That cancels the removal.
     if services_of(&tables, application).next().is_some() {
         return draft.put(finished);
     }
@@ -104,6 +109,7 @@ pub(super) fn finish(draft: &mut Draft<'_>, application: &Application, removal: 
         drop(draft.change(|tables, tx| network::remove(tables, tx, found.id)));
     }
 
+    operations::end_in(draft, removal.operation, OperationResult::Succeeded)?;
     if !ownership::is_in_use(draft.tables(), application) {
         return draft.delete(ObjectKey::Application(application.id));
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use skep_model::application::{
     AutomaticRollback, Fallback, PROBATION_PERIOD, Probation, ReleaseFailure, ReleaseState, Rollout, TIMEOUT_DEFAULT,
 };
+use skep_model::operation::OperationResult;
 use skep_model::service::UpdateState;
 use skep_model::{Application, Owner, Release, Service, Task, TaskState, Timestamp, with_causes};
 use skep_tables::{Key, Tables, Transaction};
@@ -22,7 +23,7 @@ use crate::queries::releases::{release, services_of};
 use crate::services::listening::{ClosedPort, Novelty, PortNeed, START_TIME, closed_route_port};
 use crate::services::orchestrator::readiness::{self, Readiness, ServiceProgress};
 use crate::services::orchestrator::verdict::{Fault, Verdict, verdict};
-use crate::{problems, routes};
+use crate::{operations, problems, routes};
 
 /// Maximum time to wait until all nodes route to the new tasks. A slow node does not fail a release.
 const ROUTING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,7 +41,7 @@ const PROBATIONS_MAX: usize = 4;
 #[must_use]
 pub fn progress(tables: &Tables, application: &Application, now: Timestamp) -> Vec<(Arc<Service>, ServiceProgress)> {
     let is_adopted = tables.adoptions.by_name(&application.name).is_some_and(|adoption| !adoption.phase.has_ended());
-    let novelty = if is_adopted || application.test_run.is_some() { Novelty::Data } else { Novelty::Spec };
+    let novelty = if is_adopted || application.test_run().is_some() { Novelty::Data } else { Novelty::Spec };
     let assess = |service: &Arc<Service>| {
         readiness::assess_slots(tables, service, None, novelty, now, application.meta.spec_version)
     };
@@ -74,7 +75,7 @@ pub fn plan(tables: &Tables, routed: u64, now: Timestamp) -> (Transaction, NextW
             Err(error) => tracing::error!(application.name, error = with_causes(&error), "cannot end a rollout"),
         }
     }
-    (draft.transaction(), wakeup)
+    (operations::transaction_of(&draft), wakeup)
 }
 
 /// Makes the next deferred changes of a rollout, or fails it if they have become impossible.
@@ -390,7 +391,19 @@ fn end(
         }
     };
     record_result(draft, application, number, failure)?;
-    draft.put(ended)
+    draft.put(ended)?;
+    end_operation(draft, application, number)
+}
+
+/// Ends the operation of release `number` with the result of that release.
+fn end_operation(draft: &mut Draft<'_>, application: &Application, number: u64) -> Result<(), ControlError> {
+    let Some(found) = release(draft.tables(), application, number) else { return Ok(()) };
+    let result = match &found.state {
+        ReleaseState::Succeeded => OperationResult::Succeeded,
+        ReleaseState::Failed(failure) => OperationResult::Failed(failure.cause.clone()),
+        ReleaseState::Deploying | ReleaseState::Replaced => OperationResult::Cancelled,
+    };
+    operations::end_in(draft, operations::id_from(found.id.to_bytes()), result)
 }
 
 /// Stores the application of a failed release, rolls back as far as that is safe, and tells the receivers of alerts. Unless
@@ -412,14 +425,21 @@ fn fail(
         add_probation(&mut changed, probation);
         draft.put(changed)?;
     }
-    if application.preview.is_none() {
+    if application.preview().is_none() {
         let event = problems::releases::of_failure(application, number, &failure);
         draft.change(|tables, tx| {
             alert_events::queue(tables, tx, &event);
             Ok(())
         })?;
     }
-    record_result(draft, application, number, Some(failure))
+    record_result(draft, application, number, Some(failure))?;
+
+    // The return to the earlier state is a part of the same operation.
+    let next = draft.tables().applications.get(application.id).and_then(|changed| changed.rollout.as_ref());
+    if next.is_some_and(|rollout| rollout.undoes == Some(number)) {
+        return Ok(());
+    }
+    end_operation(draft, application, number)
 }
 
 /// Stores the result of release `number`. If it has already failed, `failure` is that of its rollback, or with a fallback

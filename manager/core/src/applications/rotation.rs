@@ -8,9 +8,10 @@ use skep_model::owner::Author;
 use skep_model::route::Route;
 use skep_model::{Owner, ReleaseId, Secret, SecretBytes, SecretId, SecretSpec, Service};
 
-use super::deployment::{NewRelease, check_no_rollout, start_release};
+use super::deployment::{NewRelease, start_release};
 use super::request::RolloutOptions;
 use super::{services, versions};
+use crate::operations;
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
 use crate::queries::releases::release;
@@ -72,7 +73,7 @@ pub(crate) fn rotate(
     for (owner, services) in users {
         let Some(application) = tables.application(owner) else { continue };
         let Some(current) = release(tables, application, application.current) else { continue };
-        check_no_rollout(tables, application, "wait until it has ended")?;
+        operations::require_claims(tables, &operations::deployment_of(application))?;
         let spec = services::snapshot(draft.tables(), application, &[&current.spec]);
         let reason = ReleaseReason::SecretRotation(old.series.clone());
         let options =

@@ -190,7 +190,18 @@ fn apply_one(
 /// resumes a paused update.
 pub(super) fn update(draft: &mut Draft<'_>, before: &Service, spec: ServiceSpec) -> Result<(), ControlError> {
     let change = ServiceChange::Spec(Box::new(spec));
-    draft.change(|tables, tx| service::update(tables, tx, before.id, before.meta.version, change)).map(drop)
+    draft.change(|tables, tx| service::update(tables, tx, before.id, before.meta.version, change))?;
+
+    // The operation of the release stands for the updates of its services.
+    let has_releases = draft.base().application(before.owner).is_some_and(|application| application.current > 0);
+    let mut service = Service::clone(draft.tables().services.get(before.id).expect("it was just updated"));
+    if let Some(status) = service.update_status.as_mut().filter(|_| has_releases)
+        && status.operation != before.update_status.as_ref().and_then(|earlier| earlier.operation)
+    {
+        status.operation = None;
+        draft.put(service)?;
+    }
+    Ok(())
 }
 
 /// Gives a service new tasks with the same settings.

@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_model::anonymous_volumes::REPLICA_SUFFIX;
+use skep_model::application::ApplicationKind;
+use skep_model::backup_test::TestRun;
 use skep_model::container::{ContainerSpec, Driver, Mount, MountKind, SecretReference, VolumeOptions};
 use skep_model::name::scoped_service_name;
 use skep_model::owner::{Author, NAMESPACE_LABEL};
@@ -50,17 +52,18 @@ pub(crate) fn copied_services<'a>(tables: &'a Tables, original: &Application) ->
     services
 }
 
-/// Creates the application `id` as a copy of `original`. `purpose` becomes a part of its name.
+/// Creates the application `id` as a copy of `original`, for a test of its backups.
 pub(crate) fn create(
     draft: &mut Draft<'_>,
     original: &Application,
     id: ApplicationId,
-    purpose: &str,
+    run: TestRun,
 ) -> Result<TemporaryCopy, ControlError> {
     let text = id.to_string();
     let suffix = &text[text.len() - NAME_PART_LENS.1..];
-    let name = format!("{:.1$}-{purpose}-{suffix}", original.name.replace('.', "-"), NAME_PART_LENS.0);
-    let application = Application { id, copy_of: Some(original.id), ..Application::new(&name) };
+    let name = format!("{:.1$}-test-{suffix}", original.name.replace('.', "-"), NAME_PART_LENS.0);
+    let application =
+        Application { id, kind: ApplicationKind::BackupTest { original: original.id, run }, ..Application::new(&name) };
     draft.create(application.clone())?;
     fill(draft, original, application)
 }
@@ -132,7 +135,11 @@ impl Copier<'_, '_> {
             runtime: task.runtime.clone(),
             ready: task.ready.clone(),
             // The deployers of a preview can read its logs, and these would be about the data before it is cleaned.
-            log_driver: Some(Driver::named(if self.copy.application.preview.is_some() { "none" } else { "json-file" })),
+            log_driver: Some(Driver::named(if self.copy.application.preview().is_some() {
+                "none"
+            } else {
+                "json-file"
+            })),
             networks: self.attachments(spec)?,
             colocated_with: task
                 .colocated_with
@@ -246,7 +253,7 @@ impl Copier<'_, '_> {
             open_stdin: old.open_stdin,
             read_only: old.read_only,
             // A preview keeps the data, so its services must get the time to write it.
-            stop_grace_period: self.copy.application.preview.as_ref().map_or(Some(Nanos(0)), |_| old.stop_grace_period),
+            stop_grace_period: self.copy.application.preview().map_or(Some(Nanos(0)), |_| old.stop_grace_period),
             healthcheck: old.healthcheck,
             hosts: old.hosts,
             secrets: old.secrets,
@@ -279,7 +286,8 @@ impl Copier<'_, '_> {
     /// For a preview, returns references to the values that it will generate in place of these secrets. The command
     /// that cleans its data can then set the passwords of a database.
     fn generated_secrets(&mut self, originals: &[SecretReference]) -> Result<Vec<SecretReference>, ControlError> {
-        let Application { preview: Some(preview), name: application, .. } = &self.copy.application else {
+        let application = &self.copy.application.name;
+        let Some(preview) = self.copy.application.preview() else {
             return Ok(Vec::new());
         };
         let mut references: Vec<SecretReference> = Vec::new();
@@ -382,7 +390,7 @@ impl Copier<'_, '_> {
         originals.retain(|&number, name| number == 1 || *name != first);
 
         let application = &self.copy.application;
-        let source = match application.preview {
+        let source = match application.preview() {
             // Its own deployment has to find the volume.
             Some(_) => counterpart(self.original, &application.name, &first),
             None => format!("{}_{first}", application.name),
@@ -398,11 +406,15 @@ impl Copier<'_, '_> {
     }
 }
 
-/// Takes the next step in removing a copy with all its data. The application itself goes last.
-pub(crate) fn remove(draft: &mut Draft<'_>, copy: &Application) -> Result<(), ControlError> {
+/// Takes the next step in removing a copy with all its data. Returns whether it was the last one, which deletes the application.
+pub(crate) fn remove(draft: &mut Draft<'_>, copy: &Application) -> Result<bool, ControlError> {
     clear(draft, copy)?;
     temporary::delete(draft, copy.owner())?;
-    if ownership::is_in_use(draft.tables(), copy) { Ok(()) } else { draft.delete(ObjectKey::Application(copy.id)) }
+    if ownership::is_in_use(draft.tables(), copy) {
+        return Ok(false);
+    }
+    draft.delete(ObjectKey::Application(copy.id))?;
+    Ok(true)
 }
 
 /// Takes the next step in removing all objects of a copy apart from its volumes. Returns whether they are gone.

@@ -1,6 +1,7 @@
 //! Deploys applications in a cluster with simulated workers. The tests control the time.
 
 mod host_names;
+mod results;
 mod risks;
 mod rollbacks;
 mod traffic;
@@ -389,7 +390,7 @@ fn one_of_two_simultaneous_deployments_is_refused() {
     let mut world = cluster();
     let [first, second, same] = ["1", "2", "1"].map(|image| deployment(&world, vec![service("api", image)]));
     submit(&mut world, first).unwrap();
-    assert!(submit(&mut world, second.clone()).unwrap_err().message.contains("another deployment is in progress"));
+    assert!(submit(&mut world, second.clone()).unwrap_err().message.contains("cannot start during the deployment"));
     assert_eq!(submit(&mut world, same), Ok(Outcome::Done));
     finish(&mut world);
     assert!(submit(&mut world, second.clone()).unwrap_err().message.contains("release 1 of shop in the meantime"));

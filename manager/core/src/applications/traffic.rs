@@ -31,7 +31,7 @@ use crate::{risks, routes};
 /// Returns the transaction of a command without the changes that have to wait. `name` is that of the application for which
 /// the command may have created a release.
 pub(crate) fn defer(tables: &Tables, transaction: Transaction, name: &str) -> Result<Transaction, ControlError> {
-    let Some(before) = tables.applications.by_name(name).filter(|found| found.copy_of.is_none()) else {
+    let Some(before) = tables.applications.by_name(name).filter(|found| found.original().is_none()) else {
         return Ok(transaction);
     };
     let mut draft = Draft::new(tables, transaction.at);

@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use skep_model::adoption::AdoptionPhase;
-use skep_model::node::NodeRemoval;
-use skep_model::operation::{OperationKind, short_id};
+use skep_model::operation::{OperationKind, OperationResult, short_id};
 use skep_model::units::describe_duration;
-use skep_model::{Availability, Node, Operation, OperationId, Timestamp, UserId};
-use skep_tables::{Key, Tables, Transaction};
+use skep_model::{Availability, Node, Object, ObjectKey, Operation, OperationId, Timestamp, UserId};
+use skep_tables::{Tables, Transaction};
 
 use crate::applications::{adoptions, backup_tests, rollout};
 use crate::nodes::reboots;
@@ -24,10 +23,9 @@ const DEADLINE_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) fn execute(draft: &mut Draft<'_>, id: OperationId) -> Result<(), ControlError> {
     let tables = draft.base();
     let running = operations::running(tables);
-    let found = running
-        .iter()
-        .find(|header| header.id == id)
-        .or_else(|| running.iter().find(|header| header.parent == Some(id)));
+    // The ID may stand for several operations, of which some can still be cancelled.
+    let family = running.iter().filter(|header| header.id == id || header.parent == Some(id));
+    let found = family.min_by_key(|header| (header.is_final, header.id != id));
     match found {
         Some(header) => cancel(draft, &Operation { id, ..header.clone() }, "a user has cancelled it"),
         // The failure of a reboot stays a problem until a user dismisses it.
@@ -69,8 +67,13 @@ pub fn supervise_operations(tables: &Tables, now: Timestamp) -> (Transaction, Ne
         }
         // An operation that cannot be undone stays a problem.
         let mut draft = Draft::new(tables, now);
-        if cancel(&mut draft, header, &format!("it has not got further for {}", describe_duration(deadline))).is_ok() {
-            return (draft.transaction(), wakeup);
+        let cause = format!("it has made no progress for {}", describe_duration(deadline));
+        if cancel(&mut draft, header, &cause).is_ok() {
+            let mut tx = operations::transaction_of(&draft);
+            if operations::running(draft.tables()).iter().all(|other| other.id != header.id) {
+                operations::end(tables, &mut tx, header.id, OperationResult::Failed(cause));
+            }
+            return (tx, wakeup);
         }
     }
     (recorded, wakeup)
@@ -81,16 +84,20 @@ fn cancel(draft: &mut Draft<'_>, header: &Operation, cause: &str) -> Result<(), 
     let refuse = |reason: &str| {
         Err(ControlError::new(ControlErrorKind::Conflict, format!("cannot cancel the {}: {reason}", header.title)))
     };
+    if let Some(reason) = header.cancellation_refusal() {
+        return refuse(reason);
+    }
+
     managed_volumes::commands::cancel(draft, header.id, cause)?;
     match header.kind {
         OperationKind::Volume => {}
         OperationKind::Release => rollout::cancel(draft, header.owner, cause)?,
         OperationKind::BackupTest => backup_tests::cancel(draft, header.id, cause)?,
         OperationKind::Reboot | OperationKind::Upgrade => reboots::cancel(draft)?,
-        OperationKind::Drain | OperationKind::NodeRemoval => keep_node(draft, header.id)?,
+        OperationKind::Drain | OperationKind::NodeRemoval => keep_node(draft, header.subject)?,
         OperationKind::Adoption => {
-            if let Some(adoption) =
-                tables.adoptions.iter().find(|adoption| adoption.id.to_bytes() == header.id.to_bytes())
+            if let ObjectKey::Adoption(id) = header.subject
+                && let Some(adoption) = tables.adoptions.get(id)
             {
                 if adoption.phase == AdoptionPhase::Starting && adoption.is_open {
                     return refuse("clients may have written to it in Skep. 'skep adopt --undo' gives up these writes");
@@ -98,28 +105,24 @@ fn cancel(draft: &mut Draft<'_>, header: &Operation, cause: &str) -> Result<(), 
                 adoptions::undo(draft, &adoption.application)?;
             }
         }
-        OperationKind::Update => return refuse("use 'skep service rollback'"),
-        OperationKind::GitRun => return refuse("use 'skep git pause', or push another commit"),
-        OperationKind::Down => return refuse("deploy it again instead"),
-        OperationKind::Demotion => return refuse("use 'skep node promote'"),
-        OperationKind::CaRotation => return refuse("some nodes already have new certificates"),
+        OperationKind::Update
+        | OperationKind::GitRun
+        | OperationKind::Down
+        | OperationKind::Demotion
+        | OperationKind::CaRotation => {
+            unreachable!("these kinds have a refusal")
+        }
     }
     if draft.transaction().is_empty() { refuse("it is too late, and the operation ends by itself") } else { Ok(()) }
 }
 
 /// Ends the drain or the removal of a node. The node keeps the availability that it has now.
-fn keep_node(draft: &mut Draft<'_>, id: OperationId) -> Result<(), ControlError> {
-    for node in draft.base().nodes.find(Key::Leaving) {
-        let is_drain = node.drain().is_some_and(|drain| drain.id == id);
-        if is_drain && node.is_moving_tasks() && node.spec.availability == Availability::Drain {
-            let name = node.display_name();
-            let message = format!("the tasks of {name} would stop at once: use 'skep node activate {name}' instead");
-            return Err(ControlError::new(ControlErrorKind::Conflict, message));
-        }
-        let is_removal = matches!(&node.removal, Some(NodeRemoval::InProgress(request)) if operations::of_removal(node, request).id == id);
-        if is_drain || is_removal {
-            draft.put(Node { evacuation: None, removal: None, ..Node::clone(node) })?;
-        }
+fn keep_node(draft: &mut Draft<'_>, subject: ObjectKey) -> Result<(), ControlError> {
+    let Some(Object::Node(node)) = draft.base().get(subject) else { return Ok(()) };
+    if node.is_moving_tasks() && node.spec.availability == Availability::Drain {
+        let name = node.display_name();
+        let message = format!("the tasks of {name} would stop at once: use 'skep node activate {name}' instead");
+        return Err(ControlError::new(ControlErrorKind::Conflict, message));
     }
-    Ok(())
+    draft.put(Node { evacuation: None, removal: None, ..Node::clone(&node) })
 }

@@ -110,6 +110,7 @@ pub(super) fn existing_outcome(tables: &Tables, request: RequestId, command: &Co
         Command::RemoveVolume { id, .. } => {
             done(tables.csi_volumes.get(*id).is_none_or(|volume| volume.pending_delete))
         }
+        // A new removal is found above, by its operation.
         Command::RemoveApplication { name, .. } => {
             done(tables.applications.by_name(name).is_none_or(|application| application.current == 0))
         }

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use skep_model::cluster::describe_volume;
 use skep_model::constraint::Constraint;
 use skep_model::managed_volume::{CopyState, VolumeCopy, VolumeUser};
+use skep_model::remedy::Remedy;
 use skep_model::task::Slot;
 use skep_model::{ManagedVolume, Node, NodeId, NodeState, ServiceMode, ServiceSpec, Timestamp};
 use skep_tables::Tables;
@@ -124,25 +125,32 @@ fn without_current_copy(tables: &Tables, volume: &ManagedVolume) -> Option<CopyC
     Some(mounting.map(|node| node.id).collect::<Vec<_>>()).filter(|nodes| !nodes.is_empty()).map(CopyChoice::OneOf)
 }
 
-/// Names the command that recovers the most data: from a backup, or from an older copy.
-pub(super) fn remedy(tables: &Tables, volume: &ManagedVolume, lost: Option<&VolumeCopy>) -> Option<String> {
+/// Returns the command that recovers the most data: from a backup, or from an older copy.
+fn recovery(tables: &Tables, volume: &ManagedVolume, lost: Option<&VolumeCopy>) -> Option<Remedy> {
     let name = &volume.name;
     let is_single = has_one_replica(volume);
     let backup = volume.backups.iter().rfind(|backup| lost.is_none_or(|copy| copy.replica() == backup.replica));
     let copy = older_copies(volume).max_by_key(|copy| copy.data_time).filter(|_| is_single);
     if let Some(copy) = copy.filter(|copy| backup.is_none_or(|backup| backup.time <= copy.data_time)) {
-        let condition = if is_on_ready_node(tables, copy) { "" } else { ", once that is up," };
-        let consent = if lost.is_some_and(|lost| is_on_ready_node(tables, lost)) { " --discard-data" } else { "" };
-        return Some(format!(
-            "use the copy on node {}{condition} with 'skep restore {name} --from {}{consent}'",
-            copy.node_name,
-            source_argument(copy)
-        ));
+        let condition = if is_on_ready_node(tables, copy) { "" } else { " (once that is up)" };
+        let text = format!("Use the copy on node {}{condition}", copy.node_name);
+        let source = source_argument(copy);
+        return Some(if lost.is_some_and(|lost| is_on_ready_node(tables, lost)) {
+            Remedy::run(text, format!("skep restore {name} --from {source} --discard-data"))
+        } else {
+            Remedy::run(text, format!("skep restore {name} --from {source}"))
+        });
     }
     // Without an ID, the command would also replace the data of the other replicas.
     let backup = backup?;
     let source = if is_single { "backup" } else { backup.short_id() };
-    Some(format!("restore the backup from {} with 'skep restore {name} --from {source}'", minute(backup.time)))
+    let time = minute(backup.time);
+    Some(Remedy::run(format!("Restore the backup from {time}"), format!("skep restore {name} --from {source}")))
+}
+
+/// Returns [`recovery`] as a part of a sentence.
+pub(super) fn remedy(tables: &Tables, volume: &ManagedVolume, lost: Option<&VolumeCopy>) -> Option<String> {
+    recovery(tables, volume, lost).as_ref().map(Remedy::as_clause)
 }
 
 /// Returns the value of `skep restore --from` that selects a standby or outdated copy.
@@ -159,26 +167,27 @@ fn is_on_ready_node(tables: &Tables, copy: &VolumeCopy) -> bool {
 }
 
 /// Lists the ways to go on without the data of a copy: recover it, or start empty.
-pub(super) fn ways_out(tables: &Tables, volume: &ManagedVolume, lost: &VolumeCopy) -> String {
+pub(super) fn ways_out(tables: &Tables, volume: &ManagedVolume, lost: &VolumeCopy) -> Remedy {
+    let name = &volume.name;
+    let node = &lost.node_name;
+
     // As long as an older copy exists, no task starts on an empty volume.
     let removes_all = has_one_replica(volume) && older_copies(volume).next().is_some();
-    let selection = if removes_all { String::new() } else { format!("--on {} ", lost.node_name) };
-    let remove = format!("'skep volume rm {selection}{}'", volume.name);
+    let remove = |before: Remedy| match removes_all {
+        true => before.then(format!("skep volume rm {name}")),
+        false => before.then(format!("skep volume rm --on {node} {name}")),
+    };
 
     // A copy cannot be removed while its node has tasks for it.
     let mut users = lost.services();
     users.retain(|name| {
         is_on_ready_node(tables, lost) && tables.services.by_name(name).is_some_and(|service| !service.stopped)
     });
-    let users = Vec::from_iter(users).join(" ");
-    let start_empty = match users.as_str() {
-        "" => format!("start empty after {remove}"),
-        _ => format!("start empty with 'skep stop {users}', {remove} and 'skep start {users}'"),
+    let start_empty = match Vec::from_iter(users).join(" ").as_str() {
+        "" => remove(Remedy::say("Start empty")),
+        users => remove(Remedy::run("Start empty", format!("skep stop {users}"))).then(format!("skep start {users}")),
     };
-    match remedy(tables, volume, Some(lost)) {
-        Some(remedy) => format!("{remedy}, or {start_empty}"),
-        None => start_empty,
-    }
+    recovery(tables, volume, Some(lost)).unwrap_or_default().or(start_empty)
 }
 
 /// Formats a time for messages: `2026-12-28 03:41 UTC`.
@@ -191,7 +200,7 @@ pub(crate) fn minute(time: Timestamp) -> String {
 fn explain_loss(tables: &Tables, volume: &ManagedVolume, lost: &VolumeCopy) -> String {
     let name = &volume.name;
     let node = &lost.node_name;
-    let ways = ways_out(tables, volume, lost);
+    let ways = ways_out(tables, volume, lost).as_clause();
     format!("volume {name:?} was on node {node}, which is no longer in the cluster: {ways}")
 }
 

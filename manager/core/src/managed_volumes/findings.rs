@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use skep_model::backup::{Attempt, Backup};
 use skep_model::list::shortened;
+use skep_model::remedy::Remedy;
 use skep_model::volume_operation::Request;
 use skep_model::work::WorkOutput;
 use skep_model::{BackupTarget, VolumeOperation};
@@ -97,15 +98,20 @@ fn describe(tables: &Tables, operation: &VolumeOperation, files: &[String]) -> O
     let cause = if files.is_empty() { String::new() } else { format!(" (see {files})") };
     match damaged_backups(tables) {
         Some(backups) => Some(format!(
-            "the repository is damaged{cause}. These backups cannot be restored: {backups}. {DAMAGE_REMEDY}"
+            "the repository is damaged{cause}. These backups cannot be restored: {backups}. {}",
+            damage_remedy().to_string().trim_end_matches('.')
         )),
         None if files.is_empty() || operation.request != Request::Verify => None,
         None => Some(format!("the repository had damaged files{cause}. All listed backups can still be restored")),
     }
 }
 
-pub(crate) const DAMAGE_REMEDY: &str = "'skep backup now' uploads the lost data again, as far as the volumes still have \
-    it. Pruning frees no space until you put the files back, or delete these backups with 'skep backup prune --damaged'";
+pub(crate) fn damage_remedy() -> Remedy {
+    Remedy::run("Upload the lost data again, as far as the volumes still have it", "skep backup now").and(Remedy::run(
+        "To let pruning free space again, put the files back, or delete these backups",
+        "skep backup prune --damaged",
+    ))
+}
 
 /// Lists the backups that cannot be restored, such as `4f0c19d2 (shop_pgdata)`. Returns `None` if there are none.
 pub(crate) fn damaged_backups(tables: &Tables) -> Option<String> {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_model::backup::{Attempt, Backup};
 use skep_model::id::is_container_id;
 use skep_model::managed_volume::{CopyState, TrashId, TrashReason, VolumeUser, follow_renames};
+use skep_model::operation::OperationResult;
 use skep_model::task::Slot;
 use skep_model::volume_operation::{Part, Phase, Request};
 use skep_model::work::{WorkOutput, WorkResult};
@@ -14,6 +15,7 @@ use super::catalog::{history, stored, target};
 use super::choice::is_replica;
 use super::group::Group;
 use super::{failed_restore, last_writes};
+use crate::operations;
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
 
@@ -70,6 +72,8 @@ pub(super) fn end(
     {
         edit_attempts(draft, &operation.request, |attempt| attempt.error = result.clone().err())?;
     }
+    let outcome = result.clone().map_or_else(OperationResult::Failed, |()| OperationResult::Succeeded);
+    operations::end_in(draft, operation.id, outcome)?;
     let (phase, message) = match result {
         Ok(()) if operation.phase == Phase::Starting => (Phase::Succeeded, operation.message.clone()),
         Ok(()) => (Phase::Succeeded, String::new()),
@@ -88,6 +92,7 @@ pub(super) fn give_way(
         Phase::Starting => format!("the data was in place, but the {successor} began before the services were healthy"),
         _ => format!("the {successor} has replaced it"),
     };
+    operations::end_in(draft, operation.id, OperationResult::Failed(message.clone()))?;
     draft.put(VolumeOperation { phase: Phase::Failed, since: draft.now(), result: None, message, ..operation.clone() })
 }
 

@@ -8,6 +8,7 @@ use skep_model::list::shortened;
 use skep_model::managed_volume::{CopyState, VolumeCopy};
 use skep_model::node::Evacuation;
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
+use skep_model::remedy::Remedy;
 use skep_model::units::describe_duration;
 use skep_model::volume_operation::{Phase, Request};
 use skep_model::{ManagedVolume, ManagedVolumeId, NodeState, ServiceSpec, Timestamp, VolumeOperation};
@@ -48,7 +49,9 @@ pub(crate) fn problems(tables: &Tables, now: Timestamp) -> Vec<Problem> {
     }
     for (volume, copy) in reverted::held_copies(tables) {
         let (evidence, remedy) = reverted::choices(tables, volume, copy);
-        let problem = Problem::new(reverted::describe(tables, &volume.name, copy)).with_remedy(remedy);
+        let problem =
+            Problem::new(reverted::describe(tables, &volume.name, copy) + ". Its tasks wait until you choose")
+                .with_remedy(remedy);
         let title = format!("volume {:?} has lost data", volume.name);
         let problem = problem.about(ProblemSubject::Volume(volume.id), ProblemKind::Copy(copy.id), title);
         let services = copy.services().into_iter().collect();
@@ -62,8 +65,9 @@ pub(crate) fn problems(tables: &Tables, now: Timestamp) -> Vec<Problem> {
         ];
         for (kind, what, attempt) in attempts {
             let Some(error) = &attempt.error else { continue };
-            let problem =
-                Problem::new(error).with_remedy("Check the backup target. The cluster tries again by itself.");
+            let problem = Problem::new(error).with_remedy(
+                Remedy::say("Check the backup target").and(Remedy::say("The cluster then tries again by itself")),
+            );
             problems.push(problem.about(ProblemSubject::BackupTarget, kind, format!("{what} has failed")));
         }
     }
@@ -73,7 +77,7 @@ pub(crate) fn problems(tables: &Tables, now: Timestamp) -> Vec<Problem> {
             let name = node.display_name();
             let problem = Problem::new(reason)
                 .about(ProblemSubject::Node(node.id), ProblemKind::Drain, format!("node {name} was not drained"))
-                .with_remedy("Fix the cause, and drain the node again.");
+                .with_remedy(Remedy::run("Fix the cause, and drain the node again", format!("skep node drain {name}")));
             problems.push(Problem { node: name, ..problem });
         }
     }
@@ -109,7 +113,9 @@ fn describe_loss(LostVolume { volume, services, node, removed_at }: &LostVolume)
         services: services.iter().cloned().collect(),
         ..Problem::new(cause)
             .about(ProblemSubject::Volume(ManagedVolumeId::of(volume)), ProblemKind::Lost(node.clone()), title)
-            .with_remedy("If that host still exists, copy the files from it. The removal has not deleted them.")
+            .with_remedy(Remedy::say(
+                "If that host still exists, copy the files from it: the removal has not deleted them",
+            ))
     }
 }
 
@@ -178,21 +184,23 @@ fn copy_problems(tables: &Tables, volume: &ManagedVolume) -> Vec<Problem> {
             return is_recoverable(volume, copy).then(|| {
                 let cause = format!("it was on node {}, which is no longer in the cluster", copy.node_name);
                 of_copy(format!("volume {name:?} has lost its node"), &cause)
-                    .with_remedy(format!("You can {}.", ways_out(tables, volume, copy)))
+                    .with_remedy(ways_out(tables, volume, copy))
             });
         };
         if let Some(restore) = failed_restore::of_copy(tables, copy.id) {
             let has_service = copy.services().iter().any(|service| tables.services.by_name(service).is_some());
             return has_service.then(|| {
-                of_copy(format!("the restore of volume {name:?} has failed"), &restore.message)
-                    .with_remedy("Repair the service, or restore other data.")
+                of_copy(format!("the restore of volume {name:?} has failed"), &restore.message).with_remedy(
+                    Remedy::say("Repair the service")
+                        .or(Remedy::run("Choose other data", format!("skep restore {name}"))),
+                )
             });
         }
         let is_reported = node.description.copies.iter().any(|report| report.id == copy.id);
         (node.status.state == NodeState::Ready && !copy.is_unconfirmed && !is_reported).then(|| {
             let title = format!("volume {name:?} is missing on node {}", node.display_name());
             of_copy(title, "the node is up, but does not find the volume's files")
-                .with_remedy(format!("Check its disks, or {}.", ways_out(tables, volume, copy)))
+                .with_remedy(Remedy::say("Check its disks").or(ways_out(tables, volume, copy)))
         })
     };
     volume.copies_in(CopyState::Current).filter(|_| !is_busy).filter_map(problem).collect()
@@ -201,7 +209,7 @@ fn copy_problems(tables: &Tables, volume: &ManagedVolume) -> Vec<Problem> {
 fn backup_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> Option<Problem> {
     let problem = |title, cause: &str| {
         of_volume(volume, ProblemKind::Backup, title, cause)
-            .with_remedy("Check the volume's node and the backup target. 'skep backup now' tries again.")
+            .with_remedy(Remedy::run("Check the volume's node and the backup target, and try again", "skep backup now"))
     };
     let (name, Attempt { at, error }) = (&volume.name, &volume.backup_attempt);
     let is_retrying = |operation: &&VolumeOperation| {
@@ -228,7 +236,7 @@ fn backup_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> Op
     match target(tables) {
         None => {
             let problem = problem(format!("volume {name:?} is not backed up"), "the cluster has no backup target");
-            return Some(problem.with_remedy("Choose a target with 'skep backup init TARGET'."));
+            return Some(problem.with_remedy(Remedy::run("Choose a target", "skep backup init TARGET")));
         }
         // The drill is a problem of its own.
         Some(target) if target.is_drill => return None,
@@ -256,11 +264,14 @@ fn standby_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> O
     let policy = standby_policy(tables, volume)?;
     if volume.copies_in(CopyState::Current).count() > 1 {
         let problem = problem("has no standby copy", "its replicas are on several nodes");
-        return Some(problem.with_remedy("Run one replica, or remove x-standby from the volume."));
+        return Some(problem.with_remedy(Remedy::say("Run one replica, or remove x-standby from the volume")));
     }
     standby_owner(tables, name).filter(|owner| owner.name == *name)?;
     if let Err(reason) = failover(tables, volume, now) {
-        return Some(problem("does not fail over", &reason).with_remedy(format!("See 'skep restore {name}'.")));
+        return Some(
+            problem("does not fail over", &reason)
+                .with_remedy(Remedy::run("See its copies", format!("skep restore {name}"))),
+        );
     }
     only_copy(volume).filter(|copy| reverted::is_up(tables, copy))?;
     let age = volume.copies_in(CopyState::Standby).next().map(|copy| now.since(copy.data_time));
@@ -273,10 +284,14 @@ fn standby_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> O
             problem("has an old standby copy", &format!("{}, and its update fails: {error}", old(age)))
         }
     };
-    Some(problem.with_remedy(
-        "Check that a second manager, or a worker with --standby-copies=true, is up and has enough space. The cluster \
-         then tries again by itself.",
-    ))
+    Some(
+        problem.with_remedy(
+            Remedy::say(
+                "Check that a second manager, or a worker with --standby-copies=true, is up and has enough space",
+            )
+            .and(Remedy::say("The cluster then tries again by itself")),
+        ),
+    )
 }
 
 /// Reports the failovers of the last day, until the user has removed the outdated copy.
@@ -298,9 +313,14 @@ fn failovers(tables: &Tables, volume: &ManagedVolume) -> impl Iterator<Item = Pr
         let cause = format!("the standby copy lacks the {writes}");
         let mut problem = of_volume(volume, ProblemKind::Copy(old.id), title, &cause);
         problem.evidence.extend(super::directories::left_directories(tables, operation));
-        Some(problem.with_remedy(format!(
-            "'skep restore {name} --from outdated --as NAME' makes the old copy readable. It is kept until \
-             'skep volume rm --outdated {name}'."
-        )))
+        Some(
+            problem.with_remedy(
+                Remedy::run(
+                    "To read the old copy, make it a volume",
+                    format!("skep restore {name} --from outdated --as NAME"),
+                )
+                .and(Remedy::run("When you no longer need it, delete it", format!("skep volume rm --outdated {name}"))),
+            ),
+        )
     })
 }

@@ -2,6 +2,7 @@
 
 use skep_model::managed_volume::{COMPARISON_INTERVAL, Difference};
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
+use skep_model::remedy::Remedy;
 use skep_model::units::{Nanos, describe_duration};
 use skep_model::volume_operation::Request;
 use skep_model::volume_policy::PAUSE_MAX_DEFAULT;
@@ -64,8 +65,8 @@ pub(super) fn difference_problem(volume: &ManagedVolume, now: Timestamp) -> Opti
         volume.name
     );
     let title = format!("a file of volume {:?} may be damaged", volume.name);
-    let remedy = "Skep has copied the file again. Check the disks of the nodes for errors, and check the file: if \
-                  the volume's disk has damaged it, restore an earlier backup.";
+    let remedy = Remedy::say("Skep has copied the file again, but check the nodes' disks for errors")
+        .and(Remedy::say("If the volume's own disk has damaged the file, restore an earlier backup"));
     Some(Problem {
         services: volume.copies.iter().flat_map(|copy| copy.services()).collect(),
         ..Problem::new(cause)

@@ -5,9 +5,11 @@
 
 use std::sync::Arc;
 
+use skep_model::VolumeOperation;
 use skep_model::anonymous_volumes::{SERVICE_LABEL, without_replica};
 use skep_model::application::ApplicationSpec;
 use skep_model::managed_volume::CopyState;
+use skep_model::operation::Resource;
 use skep_model::owner::NAMESPACE_LABEL;
 use skep_model::volume_operation::Request;
 use skep_model::{Application, ManagedVolume, ManagedVolumeId, ObjectKey, Owner, Release, Service, ServiceSpec};
@@ -102,13 +104,15 @@ fn move_record(draft: &mut Draft<'_>, old: &str, new: &str, owner: Option<Owner>
             "volume {new} already exists: choose another name, or rename or remove it first"
         )));
     }
-    for operation in
-        unfinished(&tables).filter(|operation| operation.volumes().contains(old) || operation.volumes().contains(new))
-    {
-        if !matches!(operation.request, Request::UpdateStandby { .. }) {
-            return Err(conflict(format!("volume {old} is being moved, backed up or restored: try again afterwards")));
+    let is_affected = |operation: &&VolumeOperation| [old, new].iter().any(|name| operation.volumes().contains(name));
+    for standby in unfinished(&tables).filter(is_affected) {
+        if matches!(standby.request, Request::UpdateStandby { .. }) {
+            give_way(draft, standby, "renaming of the volume")?;
         }
-        give_way(draft, operation, "renaming of the volume")?;
+    }
+    for name in [old, new] {
+        let title = format!("renaming of volume {old}");
+        crate::operations::require_unclaimed(draft.tables(), Resource::Volume(ManagedVolumeId::of(name)), &title)?;
     }
     stop_tasks(draft, old)?;
 

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use skep_model::managed_volume::{CopyReport, CopyState, Generation, TrashId, TrashReason, VolumeCopy};
 use skep_model::node_path::NodePath;
+use skep_model::remedy::Remedy;
 use skep_model::{ManagedVolume, Node, NodeState, Timestamp};
 use skep_tables::{Key, Tables, Transaction};
 
@@ -184,35 +185,38 @@ pub(super) fn describe(tables: &Tables, name: &str, copy: &VolumeCopy) -> String
 }
 
 /// Returns the age of the data in the other copies and in the backups, each with the command that brings it back.
-pub(crate) fn other_data(volume: &ManagedVolume, copy: &VolumeCopy) -> (Vec<String>, Vec<String>) {
+pub(crate) fn other_data(volume: &ManagedVolume, copy: &VolumeCopy) -> (Vec<String>, Remedy) {
     let name = &volume.name;
     let mut evidence = Vec::new();
-    let mut commands = Vec::new();
+    let mut remedy = Remedy::default();
     if let Some(other) = older_copies(volume).max_by_key(|other| other.data_time) {
         evidence.push(format!("the copy on node {} has the data of {}", other.node_name, minute(other.data_time)));
-        commands.push(format!("use the other copy with 'skep restore {name} --from {}'", source_argument(other)));
+        let source = source_argument(other);
+        remedy = Remedy::run("Use the other copy", format!("skep restore {name} --from {source}"));
     }
     if let Some(backup) = volume.backups.iter().rfind(|backup| backup.replica == copy.replica() && !backup.is_damaged) {
         evidence.push(format!("backup {} has the data of {}", backup.short_id(), minute(backup.time)));
-        commands.push(format!("use the backup with 'skep restore {name} --from {}'", backup.short_id()));
+        let source = backup.short_id();
+        remedy = remedy.or(Remedy::run("Use the backup", format!("skep restore {name} --from {source}")));
     }
-    (evidence, commands)
+    (evidence, remedy)
 }
 
 /// Returns the age of the data in each place, and the commands among which the user can choose.
-pub(super) fn choices(tables: &Tables, volume: &ManagedVolume, copy: &VolumeCopy) -> (Vec<String>, String) {
+pub(super) fn choices(tables: &Tables, volume: &ManagedVolume, copy: &VolumeCopy) -> (Vec<String>, Remedy) {
     let name = &volume.name;
-    let (mut evidence, mut commands) = other_data(volume, copy);
+    let (mut evidence, other_data) = other_data(volume, copy);
     if lost_directory(tables, volume, copy).is_some() {
-        commands.insert(0, "put it back (a bind mount works, a link does not)".to_owned());
-        commands.insert(1, "run 'skep up' in the project's new place".to_owned());
-        commands.push(format!("go on with what is there now with 'skep restore {name} --from disk'"));
-    } else {
-        let found = reverted_to(tables, copy).unwrap_or_default().0;
-        let age = if found == Timestamp::NEVER { "an unknown time".to_owned() } else { minute(found) };
-        evidence.insert(0, format!("the service has run at least until {}", minute(copy.generation.0)));
-        evidence.insert(1, format!("the disk has the data of {age}"));
-        commands.push(format!("go on with this disk with 'skep restore {name} --from disk'"));
+        let remedy = Remedy::say("Put it back (a bind mount works, a link does not)")
+            .or(Remedy::run("Deploy from the project's new place", "skep up"))
+            .or(other_data)
+            .or(Remedy::run("Go on with what is there now", format!("skep restore {name} --from disk")));
+        return (evidence, remedy);
     }
-    (evidence, format!("Its tasks wait until you {}.", commands.join(", or ")))
+
+    let found = reverted_to(tables, copy).unwrap_or_default().0;
+    let age = if found == Timestamp::NEVER { "an unknown time".to_owned() } else { minute(found) };
+    evidence.insert(0, format!("the service has run at least until {}", minute(copy.generation.0)));
+    evidence.insert(1, format!("the disk has the data of {age}"));
+    (evidence, other_data.or(Remedy::run("Go on with this disk", format!("skep restore {name} --from disk"))))
 }

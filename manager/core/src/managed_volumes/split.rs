@@ -5,6 +5,7 @@
 use skep_model::ManagedVolume;
 use skep_model::managed_volume::{CopyState, VolumeCopy, VolumeSharing, VolumeUser};
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
+use skep_model::remedy::Remedy;
 use skep_model::task::Slot;
 use skep_tables::{Key, Tables};
 
@@ -31,14 +32,14 @@ pub(crate) fn problem(tables: &Tables, volume: &ManagedVolume) -> Option<Problem
     let nodes: Vec<&str> = volume.copies_of_replicas().map(|copy| copy.node_name.as_str()).collect();
     let services: Vec<String> = services.iter().map(|service| service.spec.name.clone()).collect();
     let cause = format!("nodes {} each have their own files", nodes.join(" and "));
-    let mut remedy = format!(
-        "To join the copies, bring all files into one of them with 'skep cp -a'. Then run 'skep stop {}', \
-         'skep volume rm --on NODE {name}' for each other node, and 'skep up'. The removed copies stay in the trash \
-         for 7 days.",
-        services.join(" ")
-    );
+    let users = services.join(" ");
+    let mut remedy = Remedy::run("To join the copies, bring all files into one of them", "skep cp -a SOURCE TARGET")
+        .and(Remedy::run("Then stop the services", format!("skep stop {users}")))
+        .and(Remedy::run("Put each other node's copy into the trash", format!("skep volume rm --on NODE {name}")))
+        .and(Remedy::run("Deploy again", "skep up"));
     if services.len() == 1 {
-        remedy += " If each replica should keep its own files, set 'x-per-replica: true' on the volume instead.";
+        remedy =
+            remedy.or(Remedy::say("Let each replica keep its own files, with 'x-per-replica: true' on the volume"));
     }
     let problem = Problem::new(cause).about(
         ProblemSubject::Volume(volume.id),
@@ -76,17 +77,15 @@ pub(super) fn returned_copies(tables: &Tables, volume: &ManagedVolume) -> Vec<Pr
         let host = node.display_name();
         let cause =
             format!("node {host} has returned with an earlier copy of volume {name:?}, which is not used or backed up");
-        let mut remedy = format!(
-            "'skep --node {host} volume inspect {name}' shows the path of its files. Bring those that you need into \
-             the service with 'skep cp -a', and run 'skep volume rm --on {host} {name}'."
-        );
+        let mut remedy = Remedy::run("Find the path of its files", format!("skep --node {host} volume inspect {name}"))
+            .and(Remedy::run("Bring those that you need into the service", "skep cp -a SOURCE TARGET"))
+            .and(Remedy::run("Then remove the copy", format!("skep volume rm --on {host} {name}")));
         if volume.copies_in(CopyState::Current).count() == 1 {
-            remedy += &format!(
-                " To go on with the earlier copy instead, run 'skep stop {0}', 'skep volume rm --on {1} {name}' and \
-                 'skep start {0}'.",
-                services.join(" "),
-                current.node_name
-            );
+            let users = services.join(" ");
+            let home = &current.node_name;
+            remedy = remedy.or(Remedy::run("Go on with the earlier copy", format!("skep stop {users}"))
+                .then(format!("skep volume rm --on {home} {name}"))
+                .then(format!("skep start {users}")));
         }
         let problem = Problem::new(cause).about(
             ProblemSubject::Volume(volume.id),

@@ -422,7 +422,7 @@ impl Step<'_, '_> {
     fn cleans_preview(&self) -> bool {
         let Request::TestCommand(hook) = &self.operation.request else { return false };
         let application = self.tables.tasks.get(hook.task).and_then(|task| self.tables.application(task.owner));
-        application.is_none_or(|application| application.preview.is_some())
+        application.is_none_or(|application| application.preview().is_some())
     }
 
     /// Goes back to copying, which lets the services run again. Fails if that cannot help.

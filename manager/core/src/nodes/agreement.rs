@@ -96,7 +96,7 @@ impl Comparison {
 #[cfg(test)]
 mod tests {
     use skep_model::node::testing;
-    use skep_model::reboot::{NodeReboot, RebootOptions};
+    use skep_model::reboot::NodeReboot;
     use skep_model::{Node, OperationId, fixtures};
 
     use super::*;
@@ -183,14 +183,13 @@ mod tests {
             let reboot = NodeReboot {
                 batch: OperationId::from_u128(1),
                 position: 0,
-                options: RebootOptions::default(),
+                kind: skep_model::reboot::MaintenanceKind::Upgrade { digest: "digest".to_owned() },
                 broken: BTreeSet::new(),
                 phase,
                 since: Timestamp::NEVER,
                 message: String::new(),
                 boot: None,
                 blocker: None,
-                binary: Some("digest".to_owned()),
                 had_proxy_problem: false,
             };
             let mut transaction = Transaction::new(Timestamp::NEVER);

@@ -38,7 +38,8 @@ pub fn choose_node<'a>(tables: &'a Tables, own: NodeId, application: &str) -> Re
     let Some(chosen) = tables.cluster().map(|cluster| &cluster.builds.nodes).filter(|nodes| !nodes.is_empty()) else {
         return Ok(None);
     };
-    let original = tables.applications.by_name(application).and_then(|found| tables.applications.get(found.copy_of?));
+    let original =
+        tables.applications.by_name(application).and_then(|found| tables.applications.get(found.original()?));
     let name = original.map_or(application, |original| &original.name);
     let platform = tables.nodes.get(own).map(|node| &node.description.platform);
 

@@ -3,11 +3,12 @@
 use std::time::SystemTime;
 
 use skep_model::cluster::RootCa;
+use skep_model::operation::Resource;
 use skep_model::{Cluster, ClusterSpec, NodeRole, SecretBytes, Timestamp};
 use skep_pki::{CaDigest, CaError, IssuerInfo, JoinToken, RootAuthority, UnlockKey};
 use skep_tables::{Tables, Transaction};
 
-use crate::outcome::{ControlError, ControlErrorKind, Outcome};
+use crate::outcome::{ControlError, Outcome};
 
 /// The credentials that a swarm update rotates: the join tokens and the unlock key. Also holds the
 /// key of a new root CA, if the user gave one.
@@ -69,14 +70,9 @@ pub(crate) fn update(
     Ok(Outcome::Done)
 }
 
-/// Fails during an upgrade: a manager unlocks its new daemon with the key that was valid when its installation began.
+/// Fails during an upgrade, in which a manager would stay locked with another key.
 fn new_unlock_key(tables: &Tables) -> Result<SecretBytes, ControlError> {
-    if super::reboots::current(tables).is_some_and(|(_, reboot)| reboot.is_upgrade()) {
-        return Err(ControlError::new(
-            ControlErrorKind::Conflict,
-            "cannot change the unlock key during an upgrade, because a manager would stay locked: see 'skep operation ls'",
-        ));
-    }
+    crate::operations::require_unclaimed(tables, Resource::UnlockKey, "change of the unlock key")?;
     Ok(UnlockKey::generate().expose())
 }
 

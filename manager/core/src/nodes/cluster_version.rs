@@ -13,7 +13,7 @@ pub fn plan(tables: &Tables, now: Timestamp) -> Transaction {
         return transaction;
     }
     // The last node may still return to its previous binary, which a higher version would lock out.
-    if super::reboots::current(tables).is_some_and(|(_, reboot)| reboot.is_upgrade() && reboot.is_restarting()) {
+    if crate::operations::holder_of(tables, skep_model::operation::Resource::ClusterVersion).is_some() {
         return transaction;
     }
     let common = versions().min();

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_model::node::{Drain, DrainOptions, DrainPhase, Evacuation, NodeRemoval, RemovalRequest};
+use skep_model::operation::OperationResult;
 use skep_model::task::Slot;
 use skep_model::units::describe_duration;
 use skep_model::volume_operation::Phase;
@@ -18,6 +19,7 @@ use skep_tables::{Key, Tables, Transaction};
 
 use crate::managed_volumes::{derive_id, evacuation};
 use crate::nodes::awaited;
+use crate::operations;
 use crate::outcome::{ControlError, Outcome};
 use crate::plan::wakeup::NextWakeup;
 use crate::services::orchestrator::rebalance::{self, Move};
@@ -114,32 +116,51 @@ impl Step<'_> {
             DrainPhase::MovingVolumes => match self.move_volumes(tx) {
                 None => return,
                 Some(Ok(())) => next(DrainPhase::MovingTasks),
-                Some(Err(reason)) => self.failed(reason),
+                Some(Err(reason)) => self.fail(tx, reason),
             },
             DrainPhase::MovingTasks => match self.move_tasks(tx, wakeup) {
                 None => return,
                 Some(Err(reason)) if !self.drain.options.force => {
-                    self.failed(format!("{reason}. With --force, the node's tasks stop anyway"))
+                    self.fail(tx, format!("{reason}. With --force, the node's tasks stop anyway"))
                 }
                 Some(_) => next(DrainPhase::StoppingTasks),
             },
             DrainPhase::StoppingTasks => match self.await_empty_node(wakeup) {
                 None => return,
                 Some(Err(reason)) if !self.drain.removal.as_ref().is_some_and(|removal| removal.force) => {
-                    self.failed(reason)
+                    self.fail(tx, reason)
                 }
-                Some(_) => self.ended(),
+                Some(_) => self.finish(tx),
             },
         };
         tx.update(node);
     }
 
-    fn ended(&self) -> Node {
-        let removal = self.drain.removal.clone().map(|request| RemovalRequest { started: self.now, ..request });
+    /// Returns the node after its drain. If the drain is the first part of a removal, the same operation goes on with that.
+    fn finish(&self, tx: &mut Transaction) -> Node {
+        let operation = self.drain.id;
+        let removal =
+            self.drain.removal.clone().map(|request| RemovalRequest { operation, started: self.now, ..request });
+        if removal.is_none() {
+            operations::end(self.tables, tx, operation, OperationResult::Succeeded);
+        }
         Node { evacuation: None, removal: removal.map(NodeRemoval::InProgress), ..self.node.clone() }
     }
 
-    fn failed(&self, reason: String) -> Node {
+    fn fail(&self, tx: &mut Transaction, reason: String) -> Node {
+        let name = self.node.display_name();
+        let cause = match self.node.spec.availability {
+            Availability::Drain => {
+                format!(
+                    "node {name} takes no more tasks, but {reason}. To use it again, run 'skep node activate {name}'"
+                )
+            }
+            Availability::Active | Availability::Pause => {
+                format!("node {name} was not drained, and keeps its remaining tasks: {reason}")
+            }
+        };
+        operations::end(self.tables, tx, self.drain.id, OperationResult::Failed(cause));
+
         let removal = self.drain.removal.as_ref().map(|_| NodeRemoval::Failed(reason.clone()));
         Node { evacuation: Some(Evacuation::Failed(reason)), removal, ..self.node.clone() }
     }

@@ -3,6 +3,7 @@
 use skep_model::backup::Location;
 use skep_model::cluster::{LostVolume, describe_volume};
 use skep_model::node::{DrainOptions, LogHandover, NodeRemoval, RemovalRequest};
+use skep_model::operation::OperationResult;
 use skep_model::{Availability, ClusterVersion, Node, NodeId, NodeRole, NodeSpec, NodeState, ObjectKey, Timestamp};
 use skep_tables::{Key, Tables, Transaction};
 
@@ -118,7 +119,7 @@ pub(crate) fn start_removal(
         && running.protects_data == request.protects_data
         && running.timeout == request.timeout
     {
-        return Ok(Outcome::Done);
+        return Ok(Outcome::Created(running.operation.to_string()));
     }
     if !request.discards_data() {
         check_copies(tables, &node)?;
@@ -134,9 +135,10 @@ pub(crate) fn start_removal(
     }
     node.evacuation = None;
     node.spec.availability = Availability::Drain;
+    let operation = request.operation;
     node.removal = Some(NodeRemoval::InProgress(request));
     tx.update(node);
-    Ok(Outcome::Done)
+    Ok(Outcome::Created(operation.to_string()))
 }
 
 pub(crate) fn first_log_handover(tables: &Tables, id: NodeId) -> LogHandover {
@@ -160,6 +162,9 @@ pub(crate) fn end_log_handover(tables: &Tables, tx: &mut Transaction, id: NodeId
         Some(_) => NodeRemoval::InProgress(RemovalRequest { log_handover: LogHandover::GivenUp, ..request.clone() }),
         None => NodeRemoval::InProgress(RemovalRequest { log_handover: LogHandover::Done, ..request.clone() }),
     };
+    if let NodeRemoval::Failed(cause) = &removal {
+        crate::operations::end(tables, tx, request.operation, OperationResult::Failed(cause.clone()));
+    }
     tx.update(Node { removal: Some(removal), ..Node::clone(node) });
     Outcome::Done
 }

@@ -4,11 +4,13 @@
 //! The request is stored in [`Node::removal`], so it outlives the client and the leader.
 
 use skep_model::node::{LogHandover, NodeRemoval, RemovalRequest};
+use skep_model::operation::OperationResult;
 use skep_model::{Node, NodeRole, NodeState, TaskState, Timestamp};
 use skep_tables::{Key, Tables, Transaction};
 
 use crate::nodes::quorum::Quorum;
 use crate::nodes::{managers, node};
+use crate::operations;
 use crate::outcome::ControlError;
 use crate::plan::wakeup::NextWakeup;
 
@@ -20,11 +22,18 @@ pub fn plan(tables: &Tables, quorum: &Quorum, now: Timestamp) -> (Transaction, N
     for node in tables.nodes.find(Key::Leaving) {
         let Some(NodeRemoval::InProgress(request)) = &node.removal else { continue };
         if let Err(error) = step(tables, quorum, &mut transaction, node, request, &mut wakeup) {
+            let result = OperationResult::Failed(error.message.clone());
+            operations::end(tables, &mut transaction, request.operation, result);
             transaction.update(Node { removal: Some(NodeRemoval::Failed(error.message)), ..Node::clone(node) });
         }
         if !transaction.is_empty() {
             break;
         }
+    }
+    // A step can start demotions, and end the reboot of the node.
+    let mut after = tables.clone();
+    if !transaction.is_empty() && after.apply_to_copy(transaction.clone()).is_ok() {
+        operations::record_changes(tables, &after, &mut transaction, operations::Author::Cluster);
     }
     (transaction, wakeup)
 }
@@ -90,6 +99,7 @@ fn step(
         tx.update(demoted);
     } else if node.raft.is_none() && !awaits_logs {
         node::delete(tables, tx, node)?;
+        operations::end(tables, tx, request.operation, OperationResult::Succeeded);
         // If the node was down, keep an even number of managers: a demotion would further reduce the
         // number of Raft replicas.
         managers::balance(tables, quorum, tx, request.requested_on, is_ready);

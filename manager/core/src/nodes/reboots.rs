@@ -19,7 +19,8 @@ pub use commands::RebootCommand;
 pub(crate) use commands::{cancel, execute};
 pub use preview::{RebootPreview, preview};
 
-use skep_model::reboot::{NodeReboot, RebootPhase};
+use skep_model::operation::OperationResult;
+use skep_model::reboot::{MaintenanceKind, NodeReboot, RebootPhase};
 use skep_model::work::{Action, Work, WorkId, WorkResult};
 use skep_model::{Node, NodeId, SecretBytes, Timestamp};
 use skep_tables::{Key, Tables, Transaction};
@@ -66,23 +67,43 @@ fn in_phase(node: &Node, phase: RebootPhase, message: String, now: Timestamp) ->
     })
 }
 
+/// Stores a node in another phase. If the series has no other work, this also ends its operation.
+fn enter(tables: &Tables, tx: &mut Transaction, node: &Node, phase: RebootPhase, message: String) {
+    let changed = in_phase(node, phase, message, tx.at);
+    let own = changed.reboot.as_deref().expect("the node is part of the series");
+    let mut parts = series(tables);
+    parts.retain(|(other, _)| other.id != node.id);
+    parts.push((&changed, own));
+
+    let in_phase = |phase| parts.iter().find(|(_, part)| part.phase == phase);
+    if parts.iter().all(|(_, part)| part.phase.has_ended()) {
+        let result = match in_phase(RebootPhase::Failed) {
+            Some((node, part)) => OperationResult::Failed(format!("{}: {}", node.display_name(), part.message)),
+            None if in_phase(RebootPhase::Skipped).is_some() => OperationResult::Cancelled,
+            None => OperationResult::Succeeded,
+        };
+        crate::operations::end(tables, tx, own.batch, result);
+    }
+    tx.update(changed);
+}
+
 /// Returns the work that a node has to do for its reboot now.
 #[must_use]
 pub fn work_of_node(tables: &Tables, node: NodeId) -> Option<Work> {
     let node = tables.nodes.get(node)?;
     let reboot = node.reboot.as_ref()?;
-    let action = match reboot.phase {
+    let action = match (&reboot.kind, reboot.phase) {
         // An installation can be repeated, also after a power cut.
-        RebootPhase::Running if reboot.is_upgrade() => {
+        (MaintenanceKind::Upgrade { digest }, RebootPhase::Running) => {
             // Only a manager is locked after its restart, and it knows the key anyway.
             let unlock_key =
                 if node.raft.is_some() { tables.cluster()?.unlock_key.clone() } else { SecretBytes::default() };
-            Action::Install { digest: reboot.binary.clone()?, unlock_key }
+            Action::Install { digest: digest.clone(), unlock_key }
         }
         // A host that has booted since no longer knows that it has run the command.
         _ if reboot.boot != node.description.boot => return None,
-        RebootPhase::Running => Action::RunOnHost(reboot.options.command.clone()),
-        RebootPhase::Rebooting => Action::Reboot(reboot.boot?),
+        (MaintenanceKind::Reboot(options), RebootPhase::Running) => Action::RunOnHost(options.command.clone()),
+        (MaintenanceKind::Reboot(_), RebootPhase::Rebooting) => Action::Reboot(reboot.boot?),
         _ => return None,
     };
     Some(Work { id: WorkId { operation: reboot.batch, step: reboot.phase as u32 }, action })
@@ -96,10 +117,10 @@ pub fn record_result(tables: &Tables, node: NodeId, result: &WorkResult, now: Ti
     let mut tx = Transaction::new(now);
     match (&result.outcome, work.action) {
         (Err(error), _) => {
-            tx.update(in_phase(node, RebootPhase::Failed, format!("{:.MESSAGE_LEN_MAX$}", error.message), now));
+            enter(tables, &mut tx, node, RebootPhase::Failed, format!("{:.MESSAGE_LEN_MAX$}", error.message));
         }
-        (Ok(_), Action::RunOnHost(_)) => tx.update(in_phase(node, RebootPhase::Confirming, String::new(), now)),
-        (Ok(_), Action::Install { .. }) => tx.update(in_phase(node, RebootPhase::Recovering, String::new(), now)),
+        (Ok(_), Action::RunOnHost(_)) => enter(tables, &mut tx, node, RebootPhase::Confirming, String::new()),
+        (Ok(_), Action::Install { .. }) => enter(tables, &mut tx, node, RebootPhase::Recovering, String::new()),
         // The node's next description shows that it has booted.
         (Ok(_), _) => {}
     }

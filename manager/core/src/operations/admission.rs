@@ -4,6 +4,7 @@ use skep_model::operation::{OperationState, Priority, Resource, short_id};
 use skep_model::{ObjectKey, Operation};
 use skep_tables::{Tables, Transaction};
 
+use super::running;
 use crate::outcome::{ControlError, ControlErrorKind};
 
 /// The decision about an operation that asks for its claims.
@@ -43,10 +44,12 @@ pub(crate) fn admit<'a>(new: &Operation, others: &'a [Operation]) -> Admission<'
 pub(crate) fn take_claims(tables: &Tables, tx: &mut Transaction, operation: &Operation) {
     for resource in operation.claims.keys() {
         let key = match *resource {
-            Resource::Application(id) => Some(ObjectKey::Application(id)),
+            Resource::Application(id) | Resource::NextBackupTest(id) => Some(ObjectKey::Application(id)),
             Resource::Volume(id) => Some(ObjectKey::ManagedVolume(id)),
             Resource::Node(id) | Resource::Destination(id) => Some(ObjectKey::Node(id)),
-            Resource::Quorum => tables.cluster().map(|cluster| ObjectKey::Cluster(cluster.id)),
+            Resource::Quorum | Resource::Maintenance | Resource::UnlockKey | Resource::ClusterVersion => {
+                tables.cluster().map(|cluster| ObjectKey::Cluster(cluster.id))
+            }
             // Only the orchestrator takes these, and it writes one transaction at a time.
             Resource::BackupTarget | Resource::BackupList | Resource::NextBackup(_) => None,
         };
@@ -74,14 +77,40 @@ pub(crate) fn admit_command(
             continue;
         }
         if let Admission::WaitFor(holder) = admit(new, after) {
-            let id = short_id(holder.id);
-            let message = format!(
-                "the {} cannot start during the {}: wait with 'skep operation watch {id}', or run 'skep operation cancel {id}'",
-                new.title, holder.title
-            );
-            return Err(ControlError::new(ControlErrorKind::Unavailable, message));
+            return Err(refusal(&new.title, holder));
         }
         take_claims(tables, tx, new);
     }
     Ok(())
+}
+
+/// Fails if `new` would have to wait. This is for a command that replaces the holder, so that [`admit_command`] does not see it.
+pub(crate) fn require_claims(tables: &Tables, new: &Operation) -> Result<(), ControlError> {
+    match admit(new, &running(tables)) {
+        Admission::WaitFor(holder) => Err(refusal(&new.title, holder)),
+        Admission::Start | Admission::Preempt(_) => Ok(()),
+    }
+}
+
+/// Returns an operation that holds a resource, or is queued for it.
+#[must_use]
+pub fn holder_of(tables: &Tables, resource: Resource) -> Option<Operation> {
+    running(tables).into_iter().find(|header| header.claims.contains_key(&resource))
+}
+
+/// Fails if an operation holds a resource, or is queued for it. `title` names the change that needs the resource.
+pub(crate) fn require_unclaimed(tables: &Tables, resource: Resource, title: &str) -> Result<(), ControlError> {
+    holder_of(tables, resource).map_or(Ok(()), |holder| Err(refusal(title, &holder)))
+}
+
+fn refusal(title: &str, holder: &Operation) -> ControlError {
+    let id = short_id(holder.id);
+    let author = holder.author.as_ref().map(|name| format!(" by {name}")).unwrap_or_default();
+    let message =
+        format!("the {title} cannot start during the {}{author}: wait with 'skep operation watch {id}'", holder.title);
+    let message = match holder.cancellation_refusal() {
+        None => format!("{message}, or run 'skep operation cancel {id}'"),
+        Some(_) => message,
+    };
+    ControlError::new(ControlErrorKind::Unavailable, message)
 }

@@ -1,20 +1,20 @@
 //! The headers of the operations on applications and services.
 
 use skep_model::adoption::AdoptionPhase;
-use skep_model::application::{ReleaseState, Rollout};
+use skep_model::application::Rollout;
 use skep_model::backup_test::{TestPhase, TestRun};
 use skep_model::git::{GitRunState, short_commit};
 use skep_model::operation::Claim::{Exclusive, Shared};
-use skep_model::operation::OperationResult::{self, Failed, Succeeded};
 use skep_model::operation::{OperationKind, Priority, Resource};
-use skep_model::preview::{Preview, PreviewData};
-use skep_model::service::UpdateState;
+use skep_model::preview::Preview;
 use skep_model::units::Nanos;
-use skep_model::{Adoption, Application, ManagedVolumeId, Operation, OperationId, Owner, Service, Timestamp};
+use skep_model::{
+    Adoption, Application, ManagedVolumeId, ObjectKey, Operation, OperationId, Owner, Service, Timestamp,
+};
 use skep_tables::{Key, Tables};
 
 use super::ids;
-use crate::queries::releases::{release, services_of};
+use crate::queries::releases::release;
 
 const PATIENCE: Nanos = Nanos::from_secs(2 * 3600);
 const COPY_PATIENCE: Nanos = Nanos::from_secs(24 * 3600);
@@ -23,15 +23,12 @@ pub(super) fn declare(tables: &Tables) -> Vec<Operation> {
     let mut all = Vec::new();
     for application in tables.applications.find(Key::Changing) {
         all.extend(application.rollout.as_ref().and_then(|rollout| of_rollout(tables, application, rollout)));
-        all.extend(application.removal.as_ref().map(|_| of_removal(application)));
+        all.extend(application.removal.as_ref().map(|removal| of_removal(application, removal.operation)));
     }
-    let ending =
-        tables.applications.find(Key::Preview).filter(|copy| copy.preview.as_ref().is_some_and(Preview::is_removing));
-    all.extend(ending.map(|copy| of_removal(copy)));
-    all.extend(
-        tables.applications.find(Key::Testing).filter_map(|copy| Some(of_test(tables, copy, copy.test_run.as_ref()?))),
-    );
-    all.extend(tables.services.find(Key::Changing).filter_map(|service| of_update(tables, service)));
+    let ending = tables.applications.find(Key::Preview).filter(|copy| copy.preview().is_some_and(Preview::is_removing));
+    all.extend(ending.map(|copy| of_removal(copy, ids::of_preview_removal(copy.id))));
+    all.extend(tables.applications.find(Key::Testing).filter_map(|copy| Some(of_test(tables, copy, copy.test_run()?))));
+    all.extend(tables.services.find(Key::Changing).filter_map(|service| of_update(service)));
     all.extend(tables.adoptions.iter().filter_map(|adoption| of_adoption(tables, adoption)));
 
     for source in tables.git_sources.iter() {
@@ -47,7 +44,13 @@ pub(super) fn declare(tables: &Tables) -> Vec<Operation> {
                 short_commit(&run.commit),
                 tables.application_name(owner).unwrap_or_default()
             );
-            let header = Operation::new(ids::same(run.id.to_bytes()), OperationKind::GitRun, title, run.started_at);
+            let header = Operation::new(
+                ids::same(run.id.to_bytes()),
+                OperationKind::GitRun,
+                ObjectKey::GitSource(source.id),
+                title,
+                run.started_at,
+            );
             all.push(Operation { owner, progress: "building and deploying".to_owned(), ..header });
         }
     }
@@ -60,7 +63,13 @@ pub(crate) fn deployment_of(application: &Application) -> Operation {
     Operation {
         owner: application.owner(),
         claims: [(Resource::Application(application.id), Exclusive)].into(),
-        ..Operation::new(OperationId::from_u128(0), OperationKind::Release, title, Timestamp::NEVER)
+        ..Operation::new(
+            OperationId::from_u128(0),
+            OperationKind::Release,
+            ObjectKey::Application(application.id),
+            title,
+            Timestamp::NEVER,
+        )
     }
 }
 
@@ -81,27 +90,33 @@ fn of_rollout(tables: &Tables, application: &Application, rollout: &Rollout) -> 
         header.priority = Priority::Emergency;
         header.claims.insert(Resource::Application(application.id), Shared);
     }
+    header.is_final = rollout.undoes.is_some();
+    // The next deployment is probably the fix, so it need not wait for the return from a failed one.
+    header.yields_to = rollout.undoes.map(|_| Priority::Routine);
     Some(header)
 }
 
-fn of_removal(application: &Application) -> Operation {
-    let id = ids::derived(format_args!("removal {}", application.id));
+fn of_removal(application: &Application, id: OperationId) -> Operation {
+    let title = format!("removal of {}", application.name);
     let volumes = application.removal.iter().flat_map(|removal| &removal.volumes);
+    let claims = volumes.map(|name| (Resource::Volume(ManagedVolumeId::of(name)), Exclusive));
     Operation {
         owner: application.owner(),
         progress: "stopping its tasks".to_owned(),
         patience: Some(PATIENCE),
-        claims: volumes.map(|name| (Resource::Volume(ManagedVolumeId::of(name)), Exclusive)).collect(),
+        claims: claims.chain([(Resource::Application(application.id), Shared)]).collect(),
         priority: Priority::Emergency,
-        ..Operation::new(id, OperationKind::Down, format!("removal of {}", application.name), Timestamp::NEVER)
+        // A user may deploy the application again at once.
+        yields_to: Some(Priority::Routine),
+        ..Operation::new(id, OperationKind::Down, ObjectKey::Application(application.id), title, Timestamp::NEVER)
     }
 }
 
-/// A test claims nothing itself. It works on a copy, and its restores have their own claims.
+/// A test works on a copy, and its restores have their own claims. It only keeps a second test from starting.
 fn of_test(tables: &Tables, copy: &Application, run: &TestRun) -> Operation {
-    let owner = copy.copy_of.filter(|_| copy.preview.is_none()).map_or_else(|| copy.owner(), Owner::Application);
+    let owner = copy.original().filter(|_| copy.preview().is_none()).map_or_else(|| copy.owner(), Owner::Application);
     let name = tables.application_name(owner).unwrap_or_default();
-    let title = if copy.preview.is_some() {
+    let title = if copy.preview().is_some() {
         format!("preparation of the data of {name}")
     } else {
         format!("test of the backups of {name}")
@@ -112,37 +127,39 @@ fn of_test(tables: &Tables, copy: &Application, run: &TestRun) -> Operation {
         TestPhase::Checking => "running the command",
         TestPhase::Removing => "removing the temporary services",
     };
+    let tested = copy.original().filter(|_| copy.preview().is_none() && run.phase != TestPhase::Removing);
     Operation {
         owner,
+        claims: tested.map(|original| (Resource::NextBackupTest(original), Exclusive)).into_iter().collect(),
         progress: progress.to_owned(),
+        is_final: run.phase == TestPhase::Removing,
         patience: (run.phase == TestPhase::Removing).then_some(PATIENCE),
-        ..Operation::new(ids::same(copy.id.to_bytes()), OperationKind::BackupTest, title, run.since)
+        ..Operation::new(
+            ids::same(copy.id.to_bytes()),
+            OperationKind::BackupTest,
+            ObjectKey::Application(copy.id),
+            title,
+            run.since,
+        )
     }
 }
 
 /// An update claims nothing, because Docker never refuses updates. Updates within a release have no header.
-fn of_update(tables: &Tables, service: &Service) -> Option<Operation> {
-    let id = update_id(service);
-    let is_listed = tables.operations.get(id).is_some_and(|stored| !stored.has_ended());
-    if !is_listed && tables.application(service.owner).is_some_and(|application| application.rollout.is_some()) {
-        return None;
-    }
-    let status = service.update_status.as_ref()?;
-    let header = Operation::new(
-        id,
-        OperationKind::Update,
-        format!("update of service {}", service.spec.name),
-        status.started_at,
-    );
-    Some(Operation { owner: service.owner, progress: status.message.clone(), ..header })
-}
-
-/// Returns the ID of a service's last update. Its second half is that of the service's ID.
-fn update_id(service: &Service) -> OperationId {
-    let start = service.update_status.as_ref().map(|status| status.started_at);
-    let mut bytes = ids::derived(format_args!("update {} {start:?}", service.id)).to_bytes();
-    bytes[8..].copy_from_slice(&service.id.to_bytes()[8..]);
-    ids::same(bytes)
+pub(super) fn of_update(service: &Service) -> Option<Operation> {
+    let status = service.update_status.as_ref().filter(|status| status.state.is_in_progress() && !service.removed)?;
+    let title = format!("update of service {}", service.spec.name);
+    Some(Operation {
+        owner: service.owner,
+        parent: status.parent,
+        progress: status.message.clone(),
+        ..Operation::new(
+            status.operation?,
+            OperationKind::Update,
+            ObjectKey::Service(service.id),
+            title,
+            status.started_at,
+        )
+    })
 }
 
 fn of_adoption(tables: &Tables, adoption: &Adoption) -> Option<Operation> {
@@ -157,12 +174,12 @@ fn of_adoption(tables: &Tables, adoption: &Adoption) -> Option<Operation> {
         AdoptionPhase::Adopted | AdoptionPhase::Returned => return None,
     };
     let name = &adoption.application;
-    let (id, title) = match adoption.is_undoing {
-        true => (undo_id(adoption), format!("return of {name} to Docker")),
-        false => (ids::same(adoption.id.to_bytes()), format!("adoption of {name}")),
-    };
-    let mut header = Operation::new(id, OperationKind::Adoption, title, adoption.since);
+    let title = if adoption.is_undoing { format!("return of {name} to Docker") } else { format!("adoption of {name}") };
+    let subject = ObjectKey::Adoption(adoption.id);
+    let mut header =
+        Operation::new(ids::of_adoption(adoption), OperationKind::Adoption, subject, title, adoption.since);
     progress.clone_into(&mut header.progress);
+    header.is_final = adoption.phase > AdoptionPhase::Starting;
     header.patience = Some(if adoption.phase == AdoptionPhase::Copying { COPY_PATIENCE } else { PATIENCE });
     header.claims.extend(
         adoption
@@ -180,79 +197,4 @@ fn of_adoption(tables: &Tables, adoption: &Adoption) -> Option<Operation> {
         );
     }
     Some(header)
-}
-
-fn undo_id(adoption: &Adoption) -> OperationId {
-    ids::derived(format_args!("undo {}", adoption.id))
-}
-
-pub(super) fn result_of_release(tables: &Tables, header: &Operation) -> Option<OperationResult> {
-    match &tables
-        .releases
-        .find(Key::Owner(header.owner))
-        .find(|release| ids::same(release.id.to_bytes()) == header.id)?
-        .state
-    {
-        ReleaseState::Succeeded => Some(Succeeded),
-        ReleaseState::Failed(failure) => Some(Failed(failure.cause.clone())),
-        ReleaseState::Deploying | ReleaseState::Replaced => None,
-    }
-}
-
-pub(super) fn result_of_removal(tables: &Tables, owner: Owner) -> Option<OperationResult> {
-    tables
-        .application(owner)
-        .is_none_or(|application| services_of(tables, application).next().is_none())
-        .then_some(Succeeded)
-}
-
-pub(super) fn result_of_update(tables: &Tables, id: OperationId) -> Option<OperationResult> {
-    let service =
-        tables.services.iter().find(|service| !service.removed && service.id.to_bytes()[8..] == id.to_bytes()[8..])?;
-    let status = service.update_status.as_ref()?;
-    match status.state {
-        UpdateState::Completed | UpdateState::Updating => (update_id(service) == id).then_some(Succeeded),
-        UpdateState::Paused
-        | UpdateState::RollbackStarted
-        | UpdateState::RollbackPaused
-        | UpdateState::RollbackCompleted => Some(Failed(status.message.clone())),
-    }
-}
-
-pub(super) fn result_of_test(tables: &Tables, header: &Operation) -> Option<OperationResult> {
-    let application = tables.application(header.owner)?;
-    match application.preview.as_ref().map(|preview| &preview.data) {
-        Some(PreviewData::Backup(_)) => Some(Succeeded),
-        Some(PreviewData::Failed(cause)) => Some(Failed(cause.clone())),
-        Some(PreviewData::Own | PreviewData::Preparing | PreviewData::Wanted(_)) => None,
-        None => {
-            let last =
-                application.backup_tests.last.as_ref().filter(|last| ids::same(last.id.to_bytes()) == header.id)?;
-            Some(last.error.clone().map_or(Succeeded, Failed))
-        }
-    }
-}
-
-pub(super) fn result_of_git_run(tables: &Tables, header: &Operation) -> Option<OperationResult> {
-    let branches = tables.git_sources.find(Key::Owner(header.owner)).flat_map(|source| source.branches.values());
-    match &branches
-        .filter_map(|branch| branch.run.as_ref())
-        .find(|run| ids::same(run.id.to_bytes()) == header.id)?
-        .state
-    {
-        GitRunState::Succeeded(_) => Some(Succeeded),
-        GitRunState::Failed(cause) | GitRunState::Interrupted(cause) => Some(Failed(cause.clone())),
-        GitRunState::Running | GitRunState::Withdrawn => None,
-    }
-}
-
-pub(super) fn result_of_adoption(tables: &Tables, id: OperationId) -> Option<OperationResult> {
-    let adoption = tables
-        .adoptions
-        .iter()
-        .find(|adoption| [ids::same(adoption.id.to_bytes()), undo_id(adoption)].contains(&id))?;
-    match &adoption.error {
-        Some(cause) => Some(Failed(cause.clone())),
-        None => (adoption.is_undoing || adoption.phase == AdoptionPhase::Adopted).then_some(Succeeded),
-    }
 }

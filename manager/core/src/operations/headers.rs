@@ -1,15 +1,19 @@
-//! Keeps the stored headers up to date, and describes them.
+//! Stores the headers of operations.
+//!
+//! A header is stored in the transaction that starts its operation, or soon after by [`record_all`], which also keeps its
+//! progress up to date. The result is always stored in the transaction that ends the operation: the last step calls [`end`].
+//! If a transaction ends another operation on the way, [`record_changes`] stores that one as cancelled.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use skep_model::operation::{OperationKind, OperationResult, OperationState, WaitReason, short_id};
-use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
-use skep_model::units::describe_duration;
-use skep_model::{ObjectKey, Operation, OperationId, Timestamp};
-use skep_tables::{Key, Tables, Transaction};
+use skep_model::operation::{OperationResult, OperationState};
+use skep_model::service::{UpdateObstacle, UpdateState};
+use skep_model::{Object, ObjectKey, Operation, OperationId, Service, Timestamp};
+use skep_tables::{Action, Key, Tables, Transaction};
 
-use super::{applications, nodes, running, volumes};
+use super::{applications, running, volumes};
+use crate::outcome::ControlError;
+use crate::plan::draft::Draft;
 
 /// The number of ended operations that are kept. The oldest one is forgotten.
 const ENDED_MAX: usize = 200;
@@ -17,163 +21,172 @@ const ENDED_MAX: usize = 200;
 const CAUSE_LEN_MAX: usize = 2000;
 /// The number of headers in one transaction. The others follow in the next.
 const WRITES_MAX: usize = 100;
-/// The time after which `skep status` shows a periodic operation. A standby copy runs every few seconds.
-const PERIODIC_DELAY: Duration = Duration::from_secs(30);
 
-/// Returns the headers that are unfinished in the store or in their phases, as they should be stored now.
-fn current(tables: &Tables, declared: Vec<Operation>, now: Timestamp) -> BTreeMap<OperationId, Operation> {
-    let mut headers = BTreeMap::new();
-    for mut header in declared {
-        let stored = tables.operations.get(header.id);
-        header.meta = stored.map(|stored| stored.meta).unwrap_or_default();
-        // An ended header with this ID is that of an earlier operation, such as the last update of the same service.
-        let stored = stored.filter(|stored| !stored.has_ended());
-        if let Some(origin) = stored.or_else(|| tables.operations.get(header.parent?)) {
-            header.author.clone_from(&origin.author);
-            header.cancelled_by.clone_from(&origin.cancelled_by);
-        }
-        if header.since == Timestamp::NEVER {
-            header.since = stored.map_or(now, |stored| stored.since);
-        }
-        headers.insert(header.id, header);
+/// Adds to a declared header what only the store knows: who has started or cancelled the operation, and when.
+pub(super) fn with_history(tables: &Tables, mut header: Operation, now: Timestamp) -> Operation {
+    let stored = tables.operations.get(header.id);
+    header.meta = stored.map(|stored| stored.meta).unwrap_or_default();
+
+    // An ended header is that of an earlier run, such as a release that had succeeded and is now rolled back.
+    let stored = stored.filter(|stored| !stored.has_ended());
+    if let Some(origin) = stored.or_else(|| tables.operations.get(header.parent?)) {
+        header.author.clone_from(&origin.author);
+        header.cancelled_by.clone_from(&origin.cancelled_by);
     }
-    for stored in tables.operations.find(Key::Changing) {
-        headers.entry(stored.id).or_insert_with(|| Operation {
-            state: OperationState::Ended(result(tables, stored)),
-            since: now,
-            claims: BTreeMap::new(),
-            ..Operation::clone(stored)
-        });
+    if header.since == Timestamp::NEVER {
+        header.since = stored.map_or(now, |stored| stored.since);
     }
-    headers
+    header
 }
 
-/// Returns the result of an operation that its kind no longer declares.
-fn result(tables: &Tables, header: &Operation) -> OperationResult {
-    let found = match header.kind {
-        OperationKind::Release => applications::result_of_release(tables, header),
-        OperationKind::Down => applications::result_of_removal(tables, header.owner),
-        OperationKind::Update => applications::result_of_update(tables, header.id),
-        OperationKind::BackupTest => applications::result_of_test(tables, header),
-        OperationKind::GitRun => applications::result_of_git_run(tables, header),
-        OperationKind::Adoption => applications::result_of_adoption(tables, header.id),
-        OperationKind::Volume => volumes::result(tables, header.id),
-        OperationKind::Reboot | OperationKind::Upgrade => nodes::result_of_reboot(tables, header.id),
-        OperationKind::Drain | OperationKind::NodeRemoval | OperationKind::Demotion => {
-            nodes::result_for_node(tables, header)
-        }
-        OperationKind::CaRotation => nodes::result_of_rotation(tables, header.id),
+/// Returns the header with its result. An operation that fails after a user has cancelled it counts as cancelled.
+fn with_result(header: Operation, result: OperationResult, now: Timestamp) -> Operation {
+    let result = match result {
+        OperationResult::Failed(_) if header.cancelled_by.is_some() => OperationResult::Cancelled,
+        OperationResult::Failed(cause) => OperationResult::Failed(format!("{cause:.CAUSE_LEN_MAX$}")),
+        OperationResult::Succeeded | OperationResult::Cancelled => result,
     };
-    match found {
-        Some(OperationResult::Failed(cause)) if header.cancelled_by.is_none() => {
-            OperationResult::Failed(format!("{cause:.CAUSE_LEN_MAX$}"))
-        }
-        Some(OperationResult::Succeeded) => OperationResult::Succeeded,
-        Some(_) | None => OperationResult::Cancelled,
-    }
+    Operation { state: OperationState::Ended(result), since: now, claims: BTreeMap::new(), ..header }
 }
 
-fn write(tables: &Tables, tx: &mut Transaction, header: Operation) {
+/// Makes `tx` store a header, in place of any version that it stores so far. `tables` is the state without `tx`.
+fn write(tables: &Tables, tx: &mut Transaction, mut header: Operation) {
+    tx.actions.retain(|action| action.key() != ObjectKey::Operation(header.id));
     match tables.operations.get(header.id) {
-        Some(stored) if **stored != header => tx.update(header),
-        None if !volumes::is_periodic(tables, header.id) => tx.create(header),
-        Some(_) | None => {}
-    }
-}
-
-/// Returns the transaction that brings all headers up to date, and forgets the oldest results.
-pub(crate) fn record_all(tables: &Tables, now: Timestamp) -> Transaction {
-    let mut tx = Transaction::new(now);
-    current(tables, running(tables), now).into_values().for_each(|header| write(tables, &mut tx, header));
-    if tx.is_empty() && tables.operations.len() > ENDED_MAX {
-        let mut ended = Vec::from_iter(tables.operations.iter().filter(|header| header.has_ended()));
-        ended.sort_by_key(|header| std::cmp::Reverse(header.meta.version));
-        ended.iter().skip(ENDED_MAX).for_each(|header| tx.delete(ObjectKey::Operation(header.id), header.meta.version));
-    }
-    tx.actions.truncate(WRITES_MAX);
-    tx
-}
-
-/// Adds the headers of the operations that a command starts or ends to its transaction. `after` is the state with that
-/// transaction, and `cancelled` the operation that `user` has cancelled.
-pub(crate) fn record_command(
-    before: &Tables,
-    after: &Tables,
-    tx: &mut Transaction,
-    user: &str,
-    cancelled: Option<OperationId>,
-) {
-    let earlier = current(before, running(before), tx.at);
-    for (id, mut header) in current(after, running(after), tx.at) {
-        let is_cancelled = cancelled.is_some() && [Some(id), header.parent].contains(&cancelled);
-        match earlier.get(&id) {
-            // The leader has yet to store this result, and the command may have removed its evidence.
-            Some(old) if old.has_ended() && header.has_ended() => {
-                if old.state != header.state {
-                    write(before, tx, old.clone());
-                }
-                continue;
+        Some(stored) => {
+            header.meta = stored.meta;
+            if **stored != header {
+                tx.update(header);
             }
-            Some(old) if !old.has_ended() && is_cancelled => {
-                header.cancelled_by = Some(user.to_owned());
-                if header.has_ended() {
-                    header.state = OperationState::Ended(OperationResult::Cancelled);
-                }
-            }
-            Some(old) if !old.has_ended() && !header.has_ended() => continue,
-            Some(_) if header.has_ended() => {}
-            Some(_) | None => drop(header.author.get_or_insert_with(|| user.to_owned())),
         }
+        None if volumes::is_periodic(tables, header.id) => {}
+        None => tx.create(header),
+    }
+}
+
+/// Returns the header of the operation `id` with its result, or `None` unless the operation is running in `tables`.
+fn ended(tables: &Tables, id: OperationId, result: OperationResult, now: Timestamp) -> Option<Operation> {
+    let header = running(tables).into_iter().find(|header| header.id == id)?;
+    Some(with_result(with_history(tables, header, now), result, now))
+}
+
+/// Adds the result of the operation `id` to the transaction of its last step. Does nothing unless it is running in `tables`.
+pub fn end(tables: &Tables, tx: &mut Transaction, id: OperationId, result: OperationResult) {
+    if let Some(header) = ended(tables, id, result, tx.at) {
+        write(tables, tx, header);
+    }
+}
+
+/// Like [`end`], for a step that works on a draft.
+pub(crate) fn end_in(draft: &mut Draft<'_>, id: OperationId, result: OperationResult) -> Result<(), ControlError> {
+    if volumes::is_periodic(draft.base(), id) {
+        return Ok(());
+    }
+    ended(draft.base(), id, result, draft.now()).map_or(Ok(()), |header| draft.put(header))
+}
+
+/// Like [`end`], for the orchestrator: stores the result if the change of a service from `before` to `after` ends its update.
+pub(crate) fn end_update(tables: &Tables, tx: &mut Transaction, before: &Service, after: &Service) {
+    let Some(status) = &after.update_status else { return };
+    let result = match status.state {
+        UpdateState::Updating | UpdateState::RollbackStarted => return,
+        UpdateState::Completed if status.obstacle == Some(UpdateObstacle::FailedMoves) => {
+            OperationResult::Failed(status.message.clone())
+        }
+        UpdateState::RollbackCompleted if status.is_automatic_rollback => {
+            OperationResult::Failed("too many tasks failed, so the service was rolled back".to_owned())
+        }
+        UpdateState::Completed | UpdateState::RollbackCompleted => OperationResult::Succeeded,
+        UpdateState::Paused | UpdateState::RollbackPaused => OperationResult::Failed(status.message.clone()),
+    };
+    // Unlike `end`, this does not look at all other operations: one plan may end thousands of updates.
+    let Some(header) = applications::of_update(before) else { return };
+    let header = with_result(with_history(tables, header, tx.at), result, tx.at);
+    if tables.operations.contains(header.id) { tx.update(header) } else { tx.create(header) }
+}
+
+/// The cause of a transaction.
+#[derive(Clone, Copy)]
+pub(crate) enum Author<'a> {
+    /// A loop of the leader.
+    Cluster,
+    /// A command of the user `name`. `cancels` is the operation that the command is meant to cancel.
+    User { name: &'a str, cancels: Option<OperationId> },
+}
+
+/// Adds the headers of the operations that `tx` starts, cancels or replaces. `after` is the state with `tx`.
+pub(crate) fn record_changes(before: &Tables, after: &Tables, tx: &mut Transaction, author: Author<'_>) {
+    let now = tx.at;
+    let (user, cancels) = match author {
+        Author::Cluster => (None, None),
+        Author::User { name, cancels } => (Some(name.to_owned()), cancels),
+    };
+    let mut remaining = BTreeMap::from_iter(running(after).into_iter().map(|header| (header.id, header)));
+
+    for old in running(before) {
+        let new = remaining.remove(&old.id);
+        let goes_on = new.is_some();
+        let is_cancelled = cancels.is_some_and(|id| id == old.id || Some(id) == old.parent);
+        if !is_cancelled && (goes_on || has_result(tx, old.id)) {
+            continue;
+        }
+
+        let mut header = with_history(before, new.unwrap_or(old), now);
+        if is_cancelled {
+            header.cancelled_by.clone_from(&user);
+        }
+        // A cancelled operation goes on while it undoes its changes.
+        write(before, tx, if goes_on { header } else { with_result(header, OperationResult::Cancelled, now) });
+    }
+
+    for started in remaining.into_values() {
+        let mut header = with_history(before, started, now);
+        header.author = header.author.or_else(|| user.clone());
         write(before, tx, header);
     }
 }
 
-/// Returns the running and the recent operations. Those that have ended come first, the oldest at the start.
-#[must_use]
-pub fn list(tables: &Tables, now: Timestamp) -> Vec<Operation> {
-    let mut all = BTreeMap::from_iter(tables.operations.iter().map(|header| (header.id, Operation::clone(header))));
-    all.extend(current(tables, running(tables), now));
-    let mut all = Vec::from_iter(all.into_values());
-    all.sort_by_key(|header| (!header.has_ended(), header.since));
-    all
+fn has_result(tx: &Transaction, id: OperationId) -> bool {
+    tx.actions.iter().any(|action| match action {
+        Action::Create(Object::Operation(header)) | Action::Update(Object::Operation(header)) => {
+            header.id == id && header.has_ended()
+        }
+        Action::Create(_) | Action::Update(_) | Action::Delete(..) => false,
+    })
 }
 
-/// Describes an operation's phase, or names the operation in `all` that blocks it.
-#[must_use]
-pub fn describe_progress(header: &Operation, all: &[Operation]) -> String {
-    if let OperationState::Queued(WaitReason::Claim(id)) = header.state
-        && let Some(holder) = all.iter().find(|other| other.id == id)
-    {
-        return format!("waiting for the {}, operation {}", holder.title, short_id(id));
+/// Returns the transaction for a step of the leader that may start or replace other operations.
+pub(crate) fn transaction_of(draft: &Draft<'_>) -> Transaction {
+    let mut tx = draft.transaction();
+    if !tx.is_empty() {
+        record_changes(draft.base(), draft.tables(), &mut tx, Author::Cluster);
     }
-    header.progress.clone()
+    tx
 }
 
-/// Returns a line about each running operation, for `skep status` and the dashboard.
-#[must_use]
-pub fn notes(tables: &Tables, now: Timestamp) -> Vec<String> {
-    let all = list(tables, now);
-    let is_routine =
-        |header: &Operation| volumes::is_periodic(tables, header.id) && now.since(header.since) < PERIODIC_DELAY;
-    let shown = all.iter().filter(|header| !header.has_ended() && !is_routine(header));
-    skep_model::list::shortened(shown.map(|header| {
-        let author = header.author.as_ref().map(|name| format!(" by {name}")).unwrap_or_default();
-        format!("the {}{author}: {} (operation {})", header.title, describe_progress(header, &all), short_id(header.id))
-    }))
-}
+/// Returns the transaction that stores the progress of all operations, and forgets the oldest results.
+pub(crate) fn record_all(tables: &Tables, now: Timestamp) -> Transaction {
+    let mut tx = Transaction::new(now);
+    let declared = BTreeMap::from_iter(running(tables).into_iter().map(|header| (header.id, header)));
 
-/// Returns a problem for each operation that has been in one phase for too long.
-pub(crate) fn problems(tables: &Tables, now: Timestamp) -> Vec<Problem> {
-    let all = list(tables, now);
-    let problem = |header: &Operation| {
-        let age = describe_duration(header.stalled_for(now)?);
-        let cause = format!("the {} has not got further for {age}: {}", header.title, describe_progress(header, &all));
-        let problem = Problem::new(cause).about(
-            ProblemSubject::Cluster,
-            ProblemKind::Operation(header.id.to_string()),
-            "an operation is stuck",
-        );
-        Some(problem.with_remedy(format!("Check its nodes, or run 'skep operation cancel {}'.", short_id(header.id))))
-    };
-    all.iter().filter(|header| !tables.is_temporary(header.owner)).filter_map(problem).collect()
+    // This is a fault in Skep, which the simulation looks for. The header must still end, or its clients would wait for ever.
+    for lost in tables.operations.find(Key::Changing).filter(|stored| !declared.contains_key(&stored.id)) {
+        let result = OperationResult::Failed(Operation::LOST_RESULT.to_owned());
+        tx.update(with_result(Operation { cancelled_by: None, ..Operation::clone(lost) }, result, now));
+    }
+    for header in declared.into_values() {
+        if tx.actions.len() < WRITES_MAX {
+            write(tables, &mut tx, with_history(tables, header, now));
+        }
+    }
+
+    if tx.is_empty() && tables.operations.len() > ENDED_MAX {
+        let mut ended = Vec::from_iter(tables.operations.iter().filter(|header| header.has_ended()));
+        ended.sort_by_key(|header| std::cmp::Reverse(header.meta.version));
+        for header in ended.iter().skip(ENDED_MAX) {
+            tx.delete(ObjectKey::Operation(header.id), header.meta.version);
+        }
+    }
+    tx.actions.truncate(WRITES_MAX);
+    tx
 }

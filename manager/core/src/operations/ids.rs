@@ -1,14 +1,42 @@
-//! The IDs of operations follow from the objects that they change.
+//! The IDs of the operations that do not store one. Each follows from the object that the operation changes.
 
 use sha2::{Digest as _, Sha256};
-use skep_model::OperationId;
+use skep_model::cluster::RootCa;
+use skep_model::{Adoption, ApplicationId, Node, OperationId, Service, Timestamp};
 
 /// Returns the ID of an operation that has an object of its own, such as a release.
-pub(super) const fn same(object: [u8; 16]) -> OperationId {
+pub(crate) const fn same(object: [u8; 16]) -> OperationId {
     OperationId::from_u128(u128::from_be_bytes(object))
 }
 
-/// Returns the ID of any other operation. It stays the same while `label` does.
-pub(super) fn derived(label: std::fmt::Arguments<'_>) -> OperationId {
+/// Returns an ID that stays the same while `label` does.
+fn derived(label: std::fmt::Arguments<'_>) -> OperationId {
     same(*Sha256::digest(label.to_string()).first_chunk().expect("a digest has 32 bytes"))
+}
+
+/// Returns the ID for an update that begins now.
+pub(crate) fn of_update(service: &Service, now: Timestamp) -> OperationId {
+    derived(format_args!("update {} {} {now}", service.id, service.meta.version))
+}
+
+pub(crate) fn of_preview_removal(preview: ApplicationId) -> OperationId {
+    derived(format_args!("removal {preview}"))
+}
+
+/// Returns the ID of an adoption, or of its way back if a user has asked for that later.
+#[must_use]
+pub fn of_adoption(adoption: &Adoption) -> OperationId {
+    if adoption.is_undoing { derived(format_args!("undo {}", adoption.id)) } else { same(adoption.id.to_bytes()) }
+}
+
+/// Returns the ID of the demotion of a node that is still in the Raft group.
+#[must_use]
+pub fn of_demotion(node: &Node) -> OperationId {
+    derived(format_args!("demotion {} {:?}", node.id, node.raft.as_ref().map(|raft| raft.raft_id)))
+}
+
+/// Returns the ID of the rotation to a new root CA.
+#[must_use]
+pub fn of_rotation(next_root: &RootCa) -> OperationId {
+    derived(format_args!("{}", next_root.certificate_pem))
 }

@@ -1,12 +1,11 @@
 //! The headers of the operations on nodes, and on the cluster's CA.
 
-use skep_model::node::{Drain, DrainPhase, Evacuation, NodeRemoval, RemovalRequest};
+use skep_model::node::{Drain, DrainPhase, NodeRemoval, RemovalRequest};
 use skep_model::operation::Claim::{Exclusive, Shared};
-use skep_model::operation::{OperationKind, OperationResult, OperationState, Resource, WaitReason};
+use skep_model::operation::{OperationKind, OperationState, Resource, WaitReason};
 use skep_model::reboot::{NodeReboot, RebootPhase};
 use skep_model::units::Nanos;
-use skep_model::volume_operation::Phase;
-use skep_model::{Availability, Node, NodeRole, Operation, OperationId, Timestamp};
+use skep_model::{Node, NodeRole, ObjectKey, Operation, Timestamp};
 use skep_tables::{Key, Tables};
 
 use super::ids;
@@ -32,9 +31,13 @@ pub(super) fn declare(tables: &Tables) -> Vec<Operation> {
         tables.nodes.find(Key::Manager).filter(|node| node.spec.role == NodeRole::Worker).map(|node| of_demotion(node)),
     );
 
-    if let Some(root) = tables.cluster().and_then(|cluster| cluster.next_root.as_ref()) {
-        let id = ids::derived(format_args!("{}", root.certificate_pem));
-        let rotation = Operation::new(id, OperationKind::CaRotation, "rotation of the CA".to_owned(), Timestamp::NEVER);
+    if let Some(cluster) = tables.cluster()
+        && let Some(root) = &cluster.next_root
+    {
+        let title = "rotation of the CA".to_owned();
+        let subject = ObjectKey::Cluster(cluster.id);
+        let rotation =
+            Operation::new(ids::of_rotation(root), OperationKind::CaRotation, subject, title, Timestamp::NEVER);
         all.push(Operation {
             progress: "renewing the certificates of all nodes".to_owned(),
             patience: Some(ROTATION_PATIENCE),
@@ -42,13 +45,6 @@ pub(super) fn declare(tables: &Tables) -> Vec<Operation> {
         });
     }
     all
-}
-
-fn claimed_node<'a>(tables: &'a Tables, header: &Operation) -> Option<&'a Node> {
-    header.claims.keys().find_map(|resource| match resource {
-        Resource::Node(id) => tables.nodes.get(*id).map(AsRef::as_ref),
-        _ => None,
-    })
 }
 
 fn reboots(tables: &Tables) -> impl Iterator<Item = (&Node, &NodeReboot)> {
@@ -65,7 +61,16 @@ pub(crate) fn of_reboot(tables: &Tables, node: &Node, reboot: &NodeReboot) -> Op
         1 => (format!("{noun} of {name}"), step.to_owned()),
         count => (format!("{noun} of {count} nodes"), format!("{name} ({} of {count}): {step}", reboot.position + 1)),
     };
-    let mut header = Operation { progress, ..Operation::new(reboot.batch, kind, title, reboot.since) };
+    let mut header =
+        Operation { progress, ..Operation::new(reboot.batch, kind, ObjectKey::Node(node.id), title, reboot.since) };
+    header.claims.insert(Resource::Maintenance, Exclusive);
+    if reboot.is_upgrade() {
+        // A manager unlocks its new daemon with the key that was valid when its installation began.
+        header.claims.insert(Resource::UnlockKey, Shared);
+        if reboot.is_restarting() {
+            header.claims.insert(Resource::ClusterVersion, Shared);
+        }
+    }
     if reboot.phase <= RebootPhase::Checking {
         header.state = OperationState::Queued(reboot.blocker.map_or(WaitReason::Precondition, WaitReason::Claim));
     }
@@ -80,8 +85,11 @@ pub(crate) fn of_reboot(tables: &Tables, node: &Node, reboot: &NodeReboot) -> Op
 }
 
 fn of_drain(node: &Node, drain: &Drain) -> Operation {
-    let title = format!("drain of {}", node.display_name());
-    let mut header = Operation::new(drain.id, OperationKind::Drain, title, Timestamp::NEVER);
+    let (kind, title) = match drain.removal {
+        None => (OperationKind::Drain, format!("drain of {}", node.display_name())),
+        Some(_) => (OperationKind::NodeRemoval, format!("removal of node {}", node.display_name())),
+    };
+    let mut header = Operation::new(drain.id, kind, ObjectKey::Node(node.id), title, Timestamp::NEVER);
     drain.phase.describe().clone_into(&mut header.progress);
     // A volume that is on its way to the node would be left behind, which only a forced drain accepts.
     let leaves_volumes = drain.options.force && drain.phase != DrainPhase::MovingVolumes;
@@ -91,8 +99,8 @@ fn of_drain(node: &Node, drain: &Drain) -> Operation {
     header
 }
 
-pub(crate) fn of_removal(node: &Node, request: &RemovalRequest) -> Operation {
-    let id = ids::derived(format_args!("removal {} {}", node.id, request.started));
+/// Returns the header of a removal after its drain.
+fn of_removal(node: &Node, request: &RemovalRequest) -> Operation {
     Operation {
         progress: "stopping its tasks, and fetching its logs".to_owned(),
         patience: Some(Nanos(request.timeout.0.saturating_add(PATIENCE.0))),
@@ -104,8 +112,9 @@ pub(crate) fn of_removal(node: &Node, request: &RemovalRequest) -> Operation {
         ]
         .into(),
         ..Operation::new(
-            id,
+            request.operation,
             OperationKind::NodeRemoval,
+            ObjectKey::Node(node.id),
             format!("removal of node {}", node.display_name()),
             request.started,
         )
@@ -114,43 +123,17 @@ pub(crate) fn of_removal(node: &Node, request: &RemovalRequest) -> Operation {
 
 /// Demotions share the quorum, because each one is checked against the managers that the others leave.
 fn of_demotion(node: &Node) -> Operation {
-    let id = ids::derived(format_args!("demotion {} {:?}", node.id, node.raft.as_ref().map(|raft| raft.raft_id)));
+    let title = format!("demotion of {}", node.display_name());
     Operation {
         progress: "leaving the Raft group".to_owned(),
         patience: Some(PATIENCE),
         claims: [(Resource::Node(node.id), Shared), (Resource::Quorum, Shared)].into(),
-        ..Operation::new(id, OperationKind::Demotion, format!("demotion of {}", node.display_name()), Timestamp::NEVER)
+        ..Operation::new(
+            ids::of_demotion(node),
+            OperationKind::Demotion,
+            ObjectKey::Node(node.id),
+            title,
+            Timestamp::NEVER,
+        )
     }
-}
-
-pub(super) fn result_of_reboot(tables: &Tables, id: OperationId) -> Option<OperationResult> {
-    let series = Vec::from_iter(reboots(tables).filter(|(_, reboot)| reboot.batch == id));
-    if let Some((node, failed)) = series.iter().find(|(_, reboot)| reboot.phase == RebootPhase::Failed) {
-        return Some(OperationResult::Failed(format!("{}: {}", node.display_name(), failed.message)));
-    }
-    (!series.is_empty() && series.iter().all(|(_, reboot)| reboot.phase == RebootPhase::Done))
-        .then_some(OperationResult::Succeeded)
-}
-
-/// Returns the result of a drain, a removal or a demotion.
-pub(super) fn result_for_node(tables: &Tables, header: &Operation) -> Option<OperationResult> {
-    let mut moves = tables.volume_operations.iter().filter(|operation| operation.batch == header.id);
-    if let Some(failed) = moves.find(|operation| operation.phase != Phase::Succeeded) {
-        return (failed.phase == Phase::Failed).then(|| OperationResult::Failed(failed.message.clone()));
-    }
-    let Some(node) = claimed_node(tables, header) else { return Some(OperationResult::Succeeded) };
-    match (header.kind, &node.evacuation, &node.removal) {
-        (OperationKind::Drain, Some(Evacuation::Failed(cause)), _)
-        | (OperationKind::NodeRemoval, _, Some(NodeRemoval::Failed(cause))) => {
-            Some(OperationResult::Failed(cause.clone()))
-        }
-        (OperationKind::Drain, ..) if node.spec.availability == Availability::Drain => Some(OperationResult::Succeeded),
-        (OperationKind::Demotion, ..) if node.raft.is_none() => Some(OperationResult::Succeeded),
-        _ => None,
-    }
-}
-
-pub(super) fn result_of_rotation(tables: &Tables, id: OperationId) -> Option<OperationResult> {
-    (id == ids::derived(format_args!("{}", tables.cluster()?.root_ca.certificate_pem)))
-        .then_some(OperationResult::Succeeded)
 }

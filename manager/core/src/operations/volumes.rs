@@ -2,10 +2,10 @@
 
 use skep_model::managed_volume::CopyState;
 use skep_model::operation::Claim::{Exclusive, Shared};
-use skep_model::operation::{Claim, OperationKind, OperationResult, OperationState, Priority, Resource, WaitReason};
+use skep_model::operation::{Claim, OperationKind, OperationState, Priority, Resource, WaitReason};
 use skep_model::units::Nanos;
 use skep_model::volume_operation::{Phase, Request};
-use skep_model::{ManagedVolumeId, NodeId, NodeState, Operation, OperationId, Owner, VolumeOperation};
+use skep_model::{ManagedVolumeId, NodeId, NodeState, ObjectKey, Operation, OperationId, Owner, VolumeOperation};
 use skep_tables::Tables;
 
 /// Only the nodes know how many bytes they have copied, so this must suffice for a large volume on a slow link.
@@ -22,6 +22,11 @@ pub(crate) fn of_volume_operation(tables: &Tables, operation: &VolumeOperation) 
     let mut volumes =
         operation.volumes().into_iter().filter_map(|name| tables.managed_volumes.get(ManagedVolumeId::of(name)));
     let owner = volumes.find_map(|volume| volume.owner).unwrap_or(Owner::Cluster);
+    // The work on the backup target has no volume.
+    let subject = match operation.volumes().first() {
+        Some(name) => ObjectKey::ManagedVolume(ManagedVolumeId::of(name)),
+        None => ObjectKey::VolumeOperation(operation.id),
+    };
     Operation {
         owner,
         // A batch of the schedule has whatever was due at one moment.
@@ -33,6 +38,7 @@ pub(crate) fn of_volume_operation(tables: &Tables, operation: &VolumeOperation) 
             _ => OperationState::Running,
         },
         progress: progress(tables, operation),
+        is_final: operation.phase == Phase::Starting,
         patience: Some(if operation.phase.stops_users() { STOP_PATIENCE } else { COPY_PATIENCE }),
         claims: claims(tables, operation).into_iter().collect(),
         priority: match operation.request {
@@ -48,7 +54,7 @@ pub(crate) fn of_volume_operation(tables: &Tables, operation: &VolumeOperation) 
             Request::Move { .. } | Request::Prune { .. } | Request::BackUp { .. } => Priority::Recovery,
             _ => Priority::Emergency,
         }),
-        ..Operation::new(operation.id, OperationKind::Volume, title(operation), operation.since)
+        ..Operation::new(operation.id, OperationKind::Volume, subject, title(operation), operation.since)
     }
 }
 
@@ -147,13 +153,5 @@ fn progress(tables: &Tables, operation: &VolumeOperation) -> String {
 pub(super) fn is_periodic(tables: &Tables, id: OperationId) -> bool {
     tables.volume_operations.get(id).is_some_and(|operation| {
         operation.is_automatic && !matches!(operation.request, Request::Promote { .. } | Request::Move { .. })
-    })
-}
-
-pub(super) fn result(tables: &Tables, id: OperationId) -> Option<OperationResult> {
-    let operation = tables.volume_operations.get(id)?;
-    Some(match operation.phase {
-        Phase::Succeeded => OperationResult::Succeeded,
-        _ => OperationResult::Failed(operation.message.clone()),
     })
 }

@@ -3,6 +3,7 @@
 use skep_model::Node;
 use skep_model::agreement::{DifferenceKind, StateDifference};
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
+use skep_model::remedy::Remedy;
 use skep_tables::{Key, Tables};
 
 use crate::nodes::node::command_argument;
@@ -45,10 +46,9 @@ fn of_odd_manager(tables: &Tables, node: &Node, title: String, cause: String) ->
     let name = node.display_name();
     let argument = command_argument(tables, node);
     // Only the node knows that it has deleted its state. If it is promoted before that, it returns with the same state.
-    let remedy = format!(
-        "On another manager, run 'skep node demote {argument}'. Wait until 'skep status' on {name} says that it is a \
-         worker. Then run 'skep node promote {argument}', which gives it a new copy of the state."
-    );
+    let remedy = Remedy::run("On another manager, demote it", format!("skep node demote {argument}"))
+        .and(Remedy::run(format!("Wait until {name} itself says that it is a worker"), "skep status"))
+        .and(Remedy::run("Then give it a new copy of the state", format!("skep node promote {argument}")));
     let problem = Problem::new(cause).about(ProblemSubject::Node(node.id), ProblemKind::Disagreement, title);
     Problem { node: name, remedy, ..problem }
 }
@@ -58,9 +58,15 @@ fn without_majority(names: &[String]) -> Problem {
         "the copies of the cluster's state on {} differ, and Skep cannot tell which is right, because none has a majority",
         names.join(", ")
     );
-    let remedy = "Start any manager that is down. If none is, compare 'skep service ls', 'skep secret ls' and 'skep config \
-                  ls' on the managers, and choose one. There, run 'skep node demote' for the others. Wait until 'skep status' \
-                  on each of them says that it is a worker. Then run 'skep node promote' for them.";
+    let remedy = Remedy::say("Start any manager that is down")
+        .and(
+            Remedy::run("If none is, compare the managers, and choose one", "skep service ls")
+                .then("skep secret ls")
+                .then("skep config ls"),
+        )
+        .and(Remedy::run("On that one, demote the others", "skep node demote NODE"))
+        .and(Remedy::run("Wait until each of them says that it is a worker", "skep status"))
+        .and(Remedy::run("Then promote them again", "skep node promote NODE"));
     Problem::new(cause)
         .about(ProblemSubject::Cluster, ProblemKind::Disagreement, "the managers disagree")
         .with_remedy(remedy)

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
+use skep_model::remedy::Remedy;
 use skep_model::units::describe_duration;
 use skep_model::{Application, BackupTarget, ClusterId, Timestamp};
 use skep_tables::Tables;
 
 use crate::managed_volumes::choice::minute;
-use crate::managed_volumes::findings::{DAMAGE_REMEDY, damaged_backups};
+use crate::managed_volumes::findings::{damage_remedy, damaged_backups};
 use crate::managed_volumes::target;
 use crate::queries::releases::services_of;
 
@@ -22,7 +23,8 @@ pub(super) fn find(tables: &Tables, now: Timestamp) -> Vec<Problem> {
     let mut problems = Vec::new();
     if target.is_drill {
         let cause = "it makes no backups, runs no scheduled jobs, orders no certificates and sends no alerts";
-        let remedy = "If the original cluster is gone for good, run 'skep recover --take-over'.";
+        let remedy =
+            Remedy::run("If the original cluster is gone for good, take its place", "skep recover --take-over");
         problems.push(Problem::new(cause).with_remedy(remedy).about(
             ProblemSubject::Cluster,
             ProblemKind::Drill,
@@ -32,7 +34,7 @@ pub(super) fn find(tables: &Tables, now: Timestamp) -> Vec<Problem> {
 
     if let Some(backups) = damaged_backups(tables) {
         let problem = Problem::new(format!("these backups are damaged, and cannot be restored: {backups}"));
-        let problem = problem.with_remedy(format!("{DAMAGE_REMEDY}."));
+        let problem = problem.with_remedy(damage_remedy());
         problems.push(problem.about(
             ProblemSubject::BackupTarget,
             ProblemKind::Damage,
@@ -43,10 +45,11 @@ pub(super) fn find(tables: &Tables, now: Timestamp) -> Vec<Problem> {
     let writers = target.other_clusters.iter().filter(|&(_, &last)| is_writer(target, last, now));
     let writers: Vec<String> = writers.map(|(&cluster, &last)| describe_cluster(cluster, last)).collect();
     if !writers.is_empty() {
-        let problem = Problem::new(writers.join("; ")).with_remedy(
-            "Turn off the cluster that you no longer need, or give it another target with 'skep backup init --replace'. \
-             This one neither restores nor deletes the backups of the other.",
-        );
+        let problem = Problem::new(writers.join("; ") + ". This cluster neither restores nor deletes them")
+            .with_remedy(
+                Remedy::say("Turn off the cluster that you no longer need")
+                    .or(Remedy::run("Give it another target", "skep backup init --replace TARGET")),
+            );
         problems.push(problem.about(
             ProblemSubject::BackupTarget,
             ProblemKind::OtherCluster,
@@ -58,8 +61,9 @@ pub(super) fn find(tables: &Tables, now: Timestamp) -> Vec<Problem> {
         let name = &application.name;
         let Some(error) = application.backup_tests.last.as_ref().and_then(|last| last.error.as_ref()) else { continue };
         let problem = Problem::new(error)
-            .with_remedy(format!(
-                "'skep backup test -p {name}' runs a test now, and shows the log of a failed service."
+            .with_remedy(Remedy::run(
+                "Run a test now, which shows the log of a failed service",
+                format!("skep backup test -p {name}"),
             ))
             .about(
                 ProblemSubject::Application(application.id),

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use skep_model::condition::{Condition, ConditionKind};
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
+use skep_model::remedy::Remedy;
 use skep_model::{Node, Timestamp};
 use skep_tables::Tables;
 
@@ -65,27 +66,37 @@ const fn summary(kind: ConditionKind) -> &'static str {
     }
 }
 
-fn remedy(kind: ConditionKind, node: &str) -> String {
+fn remedy(kind: ConditionKind, node: &str) -> Remedy {
+    let read_kernel_log = || Remedy::run(format!("Read the kernel's log on {node}"), "dmesg");
+    let recovers = || Remedy::say("The node then recovers by itself");
     match kind {
         ConditionKind::DiskHangs => {
-            format!("Read 'dmesg' on {node}, and ask your provider about its storage. The node recovers by itself.")
+            read_kernel_log().and(Remedy::say("Ask your provider about its storage")).and(recovers())
         }
         ConditionKind::DiskErrors => {
-            format!("Read 'dmesg' on {node}. Reboot the host to check its file system, or replace the server.")
+            read_kernel_log().and(Remedy::say("Reboot the host to check its file system, or replace the server"))
         }
         ConditionKind::Tunnels => {
-            format!("Check the firewalls of {node} and of your provider. The node recovers by itself.")
+            Remedy::say(format!("Check the firewalls of {node} and of your provider")).and(recovers())
         }
-        ConditionKind::Proxy => format!("Read 'journalctl -u skep' on {node}. The daemon keeps starting the proxy."),
-        ConditionKind::DiskFull | ConditionKind::DiskFilling => format!(
-            "See what uses the space with 'skep --node {node} system df'. Then delete data, move a volume with 'skep volume move', or enlarge the disk."
-        ),
-        ConditionKind::Eviction => format!(
-            "Free some space on {node}, and rescue the files that you need. Then let the program log to its standard output, \
-             and keep its data in a volume."
-        ),
-        ConditionKind::Memory => "Set deploy.resources.limits.memory for the largest user, or add memory.".to_owned(),
-        ConditionKind::Dns => format!("Check /etc/resolv.conf on {node}, and the servers that it names."),
-        ConditionKind::Clock => format!("Run 'timedatectl set-ntp true' on {node} and on the managers."),
+        ConditionKind::Proxy => {
+            Remedy::run(format!("Find the cause in the daemon's log on {node}"), "journalctl -u skep")
+        }
+        ConditionKind::DiskFull | ConditionKind::DiskFilling => free_space(node),
+        ConditionKind::Eviction => {
+            Remedy::say(format!("Free some space on {node}, and rescue the files that you need"))
+                .and(Remedy::say("Then let the program log to its standard output, and keep its data in a volume"))
+        }
+        ConditionKind::Memory => Remedy::say("Set deploy.resources.limits.memory for the largest user, or add memory"),
+        ConditionKind::Dns => Remedy::say(format!("Check /etc/resolv.conf on {node}, and the servers that it names")),
+        ConditionKind::Clock => {
+            Remedy::run(format!("Set the clocks of {node} and of the managers"), "timedatectl set-ntp true")
+        }
     }
+}
+
+pub(super) fn free_space(node: &str) -> Remedy {
+    Remedy::run("See what uses the space", format!("skep --node {node} system df"))
+        .and(Remedy::say("Then delete data, or enlarge the disk"))
+        .or(Remedy::run("Move a volume", "skep volume move VOLUME NODE"))
 }

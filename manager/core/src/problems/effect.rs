@@ -1,4 +1,6 @@
-//! Ranks problems by what they do to visitors and to data.
+//! Ranks problems by what they do to visitors and to data, and puts causes before their consequences.
+
+use std::collections::BTreeMap;
 
 use skep_model::Owner;
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
@@ -53,6 +55,78 @@ pub fn effect(tables: &Tables, problem: &Problem) -> Effect {
         }
         _ => Effect::Other,
     }
+}
+
+/// Sorts problems by their effect, the worst first. A problem that causes another one moves in front of it.
+pub fn sort(tables: &Tables, problems: &mut Vec<Problem>) {
+    problems.sort_by_cached_key(|problem| effect(tables, problem));
+
+    let mut by_victim: BTreeMap<Victim, Vec<usize>> = BTreeMap::new();
+    for (index, problem) in problems.iter().enumerate() {
+        for victim in victims(problem) {
+            by_victim.entry(victim).or_default().push(index);
+        }
+    }
+    let causes = |problem: &Problem| {
+        let needed = needs(tables, problem);
+        Vec::from_iter(needed.iter().filter_map(|victim| by_victim.get(victim)).flatten().copied())
+    };
+
+    // A depth-first search, which takes each problem after its causes. A cycle ends at the problem that has begun it.
+    let mut is_visited = vec![false; problems.len()];
+    let mut order = Vec::new();
+    let mut stack = Vec::from_iter((0..problems.len()).rev().map(|index| (index, false)));
+    while let Some((index, has_causes_in_order)) = stack.pop() {
+        if has_causes_in_order {
+            order.push(index);
+        } else if !std::mem::replace(&mut is_visited[index], true) {
+            stack.push((index, true));
+            stack.extend(causes(&problems[index]).into_iter().rev().map(|cause| (cause, false)));
+        }
+    }
+    *problems = order.into_iter().map(|index| std::mem::take(&mut problems[index])).collect();
+}
+
+/// A thing that one problem keeps from working, and that the subject of another problem needs.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Victim {
+    Node(String),
+    /// The volumes of the service with this name.
+    DataOf(String),
+    TasksOf(String),
+    DnsRecords,
+}
+
+fn victims(problem: &Problem) -> Vec<Victim> {
+    use ProblemKind as Kind;
+
+    let services = problem.services.iter().cloned();
+    match (&problem.key.subject, &problem.key.kind) {
+        (ProblemSubject::Node(_), Kind::Down | Kind::Disk | Kind::Condition(_)) => {
+            vec![Victim::Node(problem.node.clone())]
+        }
+        (ProblemSubject::Volume(_), Kind::Copy(_) | Kind::Lost(_)) => services.map(Victim::DataOf).collect(),
+        (ProblemSubject::Service(_), Kind::Tasks) => services.map(Victim::TasksOf).collect(),
+        (_, Kind::Dns) => vec![Victim::DnsRecords],
+        _ => Vec::new(),
+    }
+}
+
+fn needs(tables: &Tables, problem: &Problem) -> Vec<Victim> {
+    let mut needed = Vec::new();
+    if !matches!(problem.key.subject, ProblemSubject::Node(_)) {
+        needed.push(Victim::Node(problem.node.clone()));
+    }
+    if let ProblemSubject::Service(id) = problem.key.subject
+        && let Some(service) = tables.services.get(id)
+    {
+        needed.push(Victim::DataOf(service.spec.name.clone()));
+        needed.extend(service.spec.depends_on.iter().map(|dependency| Victim::TasksOf(dependency.service.clone())));
+    }
+    if problem.key.kind == ProblemKind::Certificate {
+        needed.push(Victim::DnsRecords);
+    }
+    needed
 }
 
 pub(super) fn is_of_preview(tables: &Tables, problem: &Problem) -> bool {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use skep_model::application::Fallback;
 use skep_model::problem::Problem;
+use skep_model::remedy::Remedy;
 use skep_model::task::{Eviction, FailureKind, Interruption, RestartCondition};
 use skep_model::units::describe_duration;
 use skep_model::{Service, Task, TaskSpec, TaskState, Timestamp};
@@ -95,21 +96,23 @@ pub(super) fn explain(tables: &Tables, service: &Service, task: &Task, tasks: &[
 fn interrupted(service: &Service, task: &Task, interruption: Interruption, node: String) -> Problem {
     let name = &service.spec.name;
     let check = match interruption {
-        Interruption::HostFailure => format!("If you do not know why, read 'journalctl -b -1' on {node}. "),
-        Interruption::LeaseEnded => format!("Check the managers, and the network between them and {node}. "),
-        Interruption::HostShutdown | Interruption::ContainerRemoved => String::new(),
+        Interruption::HostFailure => {
+            Remedy::run(format!("If you do not know why, read the log of the last boot on {node}"), "journalctl -b -1")
+        }
+        Interruption::LeaseEnded => Remedy::say(format!("Check the managers, and the network between them and {node}")),
+        Interruption::HostShutdown | Interruption::ContainerRemoved => Remedy::default(),
     };
     let policy = task.spec.restart_policy.clone().unwrap_or_default();
     let may_give_up = policy.condition == RestartCondition::None || policy.max_attempts.is_some_and(|count| count > 0);
     let next = if !may_give_up || task.status.state == TaskState::Shutdown {
-        "The cluster starts a new task by itself.".to_owned()
+        Remedy::say("The cluster starts a new task by itself")
     } else if service.spec.schedule.is_some() {
-        format!("Wait for the next run, or start one with 'skep service trigger {name}'.")
+        Remedy::run("Wait for the next run, or start one", format!("skep service trigger {name}"))
     } else {
-        format!("Start it again with 'skep restart {name}'.")
+        Remedy::run("Start it again", format!("skep restart {name}"))
     };
     let cause = format!("its task on node {node} was interrupted: {}", interruption.describe());
-    Problem { node, ..Problem::new(cause).with_remedy(check + &next) }
+    Problem { node, ..Problem::new(cause).with_remedy(check.and(next)) }
 }
 
 /// Describes the latest recent interruption of a service's tasks. The service may run again by now.
@@ -129,15 +132,15 @@ pub(super) fn fallback<'a>(tables: &'a Tables, service: &Service) -> Option<&'a 
     tables.application(service.owner)?.rollout.as_ref()?.fallback.as_ref()
 }
 
-fn image_remedy(image: &str) -> String {
+fn image_remedy(image: &str) -> Remedy {
     // A name only gets a digest if a registry or a node had the image.
     let check = if image.contains('@') {
-        "Check that the node reaches the registry or the nodes that have the image (UDP port 7946), and that these are \
-         up. If nobody has the image any more, build or pull it again, and deploy it."
+        Remedy::say("Check that the node reaches the registry, or a node that has the image (UDP port 7946)")
+            .and(Remedy::say("If nobody has the image any more, build or pull it again, and deploy it"))
     } else {
-        "Check the name and the tag."
+        Remedy::say("Check the name and the tag")
     };
-    format!("{check} For a private image, run 'skep registry login'.")
+    check.and(Remedy::run("For a private image, give the cluster a login", "skep registry login -u USER REGISTRY"))
 }
 
 fn by_kind(tables: &Tables, service: &Service, task: &Task, node: &str) -> Problem {
@@ -147,57 +150,60 @@ fn by_kind(tables: &Tables, service: &Service, task: &Task, node: &str) -> Probl
     let code = status.container_status.as_ref().map_or(0, |container| container.exit_code);
     // A rollback removes a new service, with its log.
     let read_log = match fallback(tables, service).filter(|good| good.spec.service(name).is_none()) {
-        Some(_) => "To keep the service and its whole log, deploy with --no-rollback.".to_owned(),
-        None => format!("Read the whole log with 'skep logs {name}'."),
+        Some(_) => Remedy::say("To keep the service and its whole log, deploy with --no-rollback"),
+        None => Remedy::run("Read the whole log", format!("skep logs {name}")),
     };
     let (cause, remedy) = match (status.failure, limit, missing_secret(tables, &task.spec)) {
         (FailureKind::OutOfMemory, ..) if let Some(largest) = &status.host_shortage => (
             format!("node {node} ran out of memory, and its largest user was {largest}"),
-            "Set deploy.resources.limits.memory for the largest user, or add memory.".to_owned(),
+            Remedy::say("Set deploy.resources.limits.memory for the largest user, or add memory"),
         ),
         _ if status.eviction == Some(Eviction::DiskShortage) => (
             format!("node {node} has removed its container: {}", status.error),
-            format!("See what uses the space with 'skep --node {node} system df'."),
+            Remedy::run("See what uses the space", format!("skep --node {node} system df")),
         ),
         (FailureKind::OutOfMemory, Some(limit), _) => (
             format!("it ran out of memory at its limit of {limit}"),
-            "Raise deploy.resources.limits.memory, or make the program use less.".to_owned(),
+            Remedy::say("Raise deploy.resources.limits.memory, or make the program use less"),
         ),
         (FailureKind::OutOfMemory, None, _) => (
             format!("it has no memory limit, and node {node} ran out of memory"),
-            "Set deploy.resources.limits.memory for the services of that node, or add memory.".to_owned(),
+            Remedy::say("Set deploy.resources.limits.memory for the services of that node, or add memory"),
         ),
         (FailureKind::Image, ..) => {
             (format!("node {node} could not get its image: {}", status.error), image_remedy(&task.spec.container.image))
         }
         (.., Some(secret)) => (
             format!("it failed, and lacked the secret {secret} that its settings refer to"),
-            format!("Create the secret if necessary, and list {secret} under 'secrets' of the service."),
+            Remedy::say(format!("Create the secret if necessary, and list {secret} under 'secrets' of the service")),
         ),
         (FailureKind::Unhealthy, ..) if status.state == TaskState::Starting => (
             "its health check has not passed yet. The task goes on, because it may be recovering its data".to_owned(),
-            format!("See its progress with 'skep logs {name}'. If it hangs, run 'skep restart {name}'."),
+            Remedy::run("See its progress", format!("skep logs {name}"))
+                .and(Remedy::run("If it hangs, restart it", format!("skep restart {name}"))),
         ),
         (FailureKind::Unhealthy, ..) if status.error.contains("not found") => (
             "its health check failed".to_owned(),
-            "Check that the image has the program that healthcheck.test runs.".to_owned(),
+            Remedy::say("Check that the image has the program that healthcheck.test runs"),
         ),
         (FailureKind::Unhealthy, ..) => (
             "its health check failed".to_owned(),
-            format!("If the program is only slow to start, raise healthcheck.start_period. {read_log}"),
+            Remedy::say("If the program is only slow to start, raise healthcheck.start_period").and(read_log),
         ),
         _ if status.state == TaskState::Complete => (
             "its command exited with code 0".to_owned(),
-            "Make the program run in the foreground. If it should run once, set 'restart: on-failure'.".to_owned(),
+            Remedy::say("Make the program run in the foreground")
+                .and(Remedy::say("If it should run once, set 'restart: on-failure'")),
         ),
         _ if STOP_SIGNAL_CODES.contains(&code) => (
             format!("its program was ended by signal {} (exit code {code})", code - 128),
-            format!("'skep audit-log' shows whether somebody has stopped its container on node {node}. {read_log}"),
+            Remedy::run(format!("See whether somebody has stopped its container on node {node}"), "skep audit-log")
+                .and(read_log),
         ),
         _ if code != 0 && status.failure != FailureKind::Start => {
             (format!("its program exited with code {code}"), read_log)
         }
-        _ => (status.error.clone(), "Correct the settings of the service, and deploy it again.".to_owned()),
+        _ => (status.error.clone(), Remedy::say("Correct the settings of the service, and deploy it again")),
     };
     Problem::new(cause).with_remedy(remedy)
 }

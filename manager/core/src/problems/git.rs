@@ -2,6 +2,7 @@
 
 use skep_model::git::{GitBranch, GitRun, GitRunState, short_commit};
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
+use skep_model::remedy::Remedy;
 use skep_model::{GitSource, Timestamp};
 use skep_tables::Tables;
 
@@ -19,7 +20,10 @@ pub(super) fn find(tables: &Tables, now: Timestamp) -> Vec<Problem> {
         let is_removed = source.pause.is_some() && services_of(tables, application).next().is_none();
         if let Some(error) = source.check.error.as_ref().filter(|_| !is_removed) {
             let problem = Problem::new(error);
-            let remedy = format!("No push is deployed until this is fixed. 'skep git check -p {name}' tries again.");
+            let remedy = Remedy::run(
+                "Fix the cause, because no push is deployed until then, and try again",
+                format!("skep git check -p {name}"),
+            );
             problems.push(
                 problem
                     .about(subject(), ProblemKind::GitCheck, format!("cannot read the repository of {name}"))
@@ -43,10 +47,12 @@ pub(super) fn find(tables: &Tables, now: Timestamp) -> Vec<Problem> {
                 None => format!("the latest commit of {name} has failed"),
             };
             // A branch can have a name that a shell would run, so the commands do not contain it.
-            let option = if branch.preview.is_some() { " --branch BRANCH" } else { "" };
-            let remedy = format!(
-                "'skep git logs -p {name}{option}' shows the log. Push a fix, or run 'skep git retry -p {name}{option}'."
-            );
+            let remedy = match branch.preview {
+                None => Remedy::run("Read the log", format!("skep git logs -p {name}"))
+                    .and(Remedy::run("Push a fix, or try again", format!("skep git retry -p {name}"))),
+                Some(_) => Remedy::run("Read the log", format!("skep git logs -p {name} --branch BRANCH"))
+                    .and(Remedy::run("Push a fix, or try again", format!("skep git retry -p {name} --branch BRANCH"))),
+            };
             let kind = ProblemKind::GitCommit(commit, branch_name.clone());
             problems.push(problem.about(subject(), kind, title).with_remedy(remedy));
         }

@@ -9,6 +9,7 @@ use skep_model::node::{DiskUsage, NodeRemoval, PortConflict};
 use skep_model::node_key::{RefusalReason, RefusedHost};
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
 use skep_model::reboot::RebootPhase;
+use skep_model::remedy::Remedy;
 use skep_model::units::ByteSize;
 use skep_model::{Network, Node, NodeState, Timestamp};
 use skep_pki::IssuerInfo;
@@ -45,20 +46,25 @@ pub(super) fn find(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -
             NodeState::Down | NodeState::Unknown => vec![outage(tables, &catalog, node, is_alone)],
         };
         if let Some(NodeRemoval::Failed(reason)) = &node.removal {
+            let argument = command_argument(tables, node);
             let problem = of_node(node, ProblemKind::Removal, format!("the removal of node {name} has failed"), reason);
-            found.push(problem.with_remedy("Fix the cause, and remove the node again."));
+            found.push(problem.with_remedy(Remedy::run(
+                "Fix the cause, and remove the node again",
+                format!("skep node rm {argument}"),
+            )));
         }
         if let Some(reboot) = node.reboot.as_ref().filter(|reboot| reboot.phase == RebootPhase::Failed) {
             let title = format!("the {} of node {name} has failed", reboot.noun());
             let next = if reboot.is_upgrade() {
-                "No further node was changed. Run 'skep upgrade' again, or with --rollback"
+                Remedy::run("Upgrade the remaining nodes", "skep upgrade")
+                    .or(Remedy::run("Return to the previous version", "skep upgrade --rollback"))
             } else {
-                "No further node was rebooted. Run 'skep node reboot' for the rest"
+                Remedy::run("Reboot the remaining nodes", "skep node reboot NODE")
             };
             let id = skep_model::operation::short_id(reboot.batch);
             found.push(
                 of_node(node, ProblemKind::Reboot, title, &reboot.message)
-                    .with_remedy(format!("{next}, or 'skep operation cancel {id}' to forget this.")),
+                    .with_remedy(next.or(Remedy::run("Dismiss this problem", format!("skep operation cancel {id}")))),
             );
         }
         for (work, reason) in node.description.failing_loops.iter().filter(|_| node.status.state == NodeState::Ready) {
@@ -68,14 +74,17 @@ pub(super) fn find(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -
                 format!("the work of node {name} on {work} is stuck"),
                 reason,
             );
-            found.push(problem.with_remedy(
-                "Read the log of its daemon with 'journalctl -u skep'. Its containers outlast a restart.",
-            ));
+            found.push(
+                problem.with_remedy(
+                    Remedy::run(format!("Read the daemon's log on {name}"), "journalctl -u skep")
+                        .and(Remedy::say("Restart the daemon, which stops no container")),
+                ),
+            );
         }
         let proxy = proxies.get(&node.id).filter(|_| node.status.state == NodeState::Ready);
         found.extend(proxy.map(|reason| {
             of_node(node, ProblemKind::Proxy, format!("node {name} cannot serve routes"), format!("{reason:.500}"))
-                .with_remedy(format!("Fix the cause. 'journalctl -u skep' on {name} shows the details."))
+                .with_remedy(Remedy::run(format!("Find the cause in the daemon's log on {name}"), "journalctl -u skep"))
         }));
         problems.append(&mut found);
     }
@@ -117,27 +126,34 @@ fn refused_host(tables: &Tables, node: &Node, refused: &RefusedHost) -> Problem 
     let accepted = &node.status.addr;
     let other = refused.host.addr;
     let kind = ProblemKind::RefusedHost(other.to_string());
-    let trust = format!("skep node trust {}", command_argument(tables, node));
+    let argument = command_argument(tables, node);
     match refused.reason {
         RefusalReason::Duplicate => {
             let cause = format!(
                 "the hosts at {accepted} and {other} had the same key, so one is a copy. {accepted} was connected \
                  first, and {other} is refused"
             );
-            of_node(node, kind, format!("two hosts claim to be node {name}"), cause).with_remedy(format!(
-                "Choose one with '{trust} {accepted}' or '{trust} {other}'. Then run 'skep swarm leave --force' on the \
-                 other host."
-            ))
+            of_node(node, kind, format!("two hosts claim to be node {name}"), cause).with_remedy(
+                Remedy::run(format!("Choose the host at {accepted}"), format!("skep node trust {argument} {accepted}"))
+                    .or(Remedy::run(
+                        format!("Choose the host at {other}"),
+                        format!("skep node trust {argument} {other}"),
+                    ))
+                    .and(Remedy::run("Then make the other host leave", "skep swarm leave --force")),
+            )
         }
         RefusalReason::Replaced => {
             let cause =
                 format!("the host at {other} has a key that the node has replaced, as a snapshot of its disk would");
             let mut problem = of_node(node, kind, format!("an old copy of node {name} is refused"), cause);
             problem.evidence.push(format!("the node is {} at {accepted}", node.status.state.as_str()));
-            problem.with_remedy(format!(
-                "If you have restored the server and it should be {name}, run '{trust} {other}'. Otherwise, run 'skep \
-                 swarm leave --force' on that host."
-            ))
+            problem.with_remedy(
+                Remedy::run(
+                    format!("If you have restored the server and it should be {name}, admit it"),
+                    format!("skep node trust {argument} {other}"),
+                )
+                .and(Remedy::run("Otherwise, make that host leave", "skep swarm leave --force")),
+            )
         }
     }
 }
@@ -147,10 +163,10 @@ fn expired(tables: &Tables, node: &Node) -> Problem {
     let name = node.display_name();
     let mut managers = tables.nodes.find(Key::Manager).filter(|manager| manager.status.state == NodeState::Ready);
     let addr = managers.find_map(|manager| manager.raft.as_ref()).map_or("MANAGER", |member| &member.addr);
-    let remedy = format!(
-        "Run 'skep swarm join --token TOKEN {addr}' there, with the token of 'skep swarm join-token worker'. \
-         It keeps its data."
-    );
+    let remedy = Remedy::run("Get a token on a manager", "skep swarm join-token worker").and(Remedy::run(
+        format!("Let {name} join again, which keeps its data"),
+        format!("skep swarm join --token TOKEN {addr}"),
+    ));
     of_node(node, ProblemKind::Down, format!("node {name} is down"), "its certificate has expired").with_remedy(remedy)
 }
 
@@ -159,7 +175,7 @@ fn outage(tables: &Tables, catalog: &Catalog<'_>, node: &Node, is_alone: bool) -
     let name = node.display_name();
     if node.is_rebooting() {
         let problem = of_node(node, ProblemKind::Down, format!("node {name} is rebooting"), "the reboot was planned");
-        return problem.with_remedy("'skep node reboot' shows the progress.");
+        return problem.with_remedy(Remedy::run("See the progress", "skep node reboot"));
     }
     let message = &node.status.message;
     let cause = if message.is_empty() { "it has no connection to the leader" } else { message };
@@ -168,33 +184,37 @@ fn outage(tables: &Tables, catalog: &Catalog<'_>, node: &Node, is_alone: bool) -
         problem.evidence.push(format!("its last address was {}", node.status.addr));
     }
     let domains = dns::leading_to(tables, node);
-    let mut redirect = String::new();
+    let mut remedy = Remedy::default();
     if !domains.is_empty() {
         let hosts = shortened(domains.iter().map(|(host, _)| (*host).to_owned())).join(", ");
         problem.evidence.push(format!("DNS still sends visitors of {hosts} to it"));
     }
     if let Some((_, name)) = domains.iter().find(|(_, name)| name.control != DnsControl::Managed) {
-        redirect = format!("Take its address out of those DNS records. {} ", dns::remedy(tables, name));
+        remedy = Remedy::say("Take its address out of those DNS records").or(dns::remedy(tables, name));
     }
-    let moved = if is_alone {
-        " If this manager has a new address, run 'skep swarm reconnect' with the nodes' addresses."
-    } else {
-        ""
-    };
+    remedy = remedy.and(Remedy::run("Check the host, its network and the daemon's log there", "journalctl -u skep"));
+    if is_alone {
+        remedy = remedy.and(Remedy::run(
+            "If this manager has a new address, name the other nodes' addresses",
+            "skep swarm reconnect ADDRESS",
+        ));
+    }
+
     let argument = command_argument(tables, node);
     let mut consequences = choice::removal_consequences(catalog, node);
     for volume in trash::removed_volumes(tables, node.id) {
         consequences.push(format!("the data of volume {volume} in its trash is lost"));
     }
-    let removal = match consequences.is_empty() {
-        true => format!("'skep node rm {argument}'"),
-        false => {
-            format!("'skep node rm --discard-data {argument}': {}", shortened(consequences.into_iter()).join("; "))
-        }
+    let removal = if consequences.is_empty() {
+        Remedy::run("If it is gone for good, remove it", format!("skep node rm {argument}"))
+    } else {
+        Remedy::run(
+            "If it is gone for good, remove it with its data",
+            format!("skep node rm --discard-data {argument}"),
+        )
     };
-    problem.with_remedy(format!(
-        "{redirect}Check the host, its network and 'journalctl -u skep' there.{moved} If it is gone for good, run {removal}."
-    ))
+    problem.evidence.extend(shortened(consequences.into_iter().map(|text| format!("without the node, {text}"))));
+    problem.with_remedy(remedy.and(removal))
 }
 
 fn of_ready_node(tables: &Tables, node: &Node, reachable: &BTreeSet<u64>) -> Vec<Problem> {
@@ -210,22 +230,25 @@ fn of_ready_node(tables: &Tables, node: &Node, reachable: &BTreeSet<u64>) -> Vec
             format!("the managers cannot reach {name}"),
             "the node is up, but its manager does not answer the leader",
         );
-        problems.push(problem.with_remedy("Run 'skep status' on that node for the reason."));
+        problems.push(problem.with_remedy(Remedy::run(format!("See the reason on {name}"), "skep status")));
     }
     let network = network_problems(tables, node);
     let messages = if network.is_empty() { node.status.message.clone() } else { network.join("; ") };
     if !messages.is_empty() {
         let state = if network.is_empty() { "has a warning" } else { "has a network problem" };
         let problem = of_node(node, ProblemKind::Network, format!("node {name} {state}"), messages);
-        problems.push(problem.with_remedy(format!("Run 'skep check' on {name}, and read 'journalctl -u skep' there.")));
+        problems.push(problem.with_remedy(
+            Remedy::run(format!("Check {name} from its own shell"), "skep check").then("journalctl -u skep"),
+        ));
     }
     for copy in unknown_copies(tables, node) {
         let size = copy.size.map(|size| format!(" ({size})")).unwrap_or_default();
         let cause = format!("node {name} has a hidden copy of a volume{size} that the cluster does not know");
-        let remedy = format!(
-            "Look at volumes/.copies/{} in the node's data directory: after a restore of the cluster, it may have your latest data. Then move it elsewhere, and restart the daemon.",
-            copy.id
-        );
+        let id = copy.id;
+        let remedy = Remedy::say(format!(
+            "Look at volumes/.copies/{id} in the node's data directory, which may have your latest data"
+        ))
+        .and(Remedy::say("Then move it elsewhere, and restart the daemon"));
         problems.push(
             of_node(node, ProblemKind::Copy(copy.id), format!("node {name} has unknown data"), cause)
                 .with_remedy(remedy),
@@ -248,7 +271,12 @@ fn closed_web_ports(tables: &Tables, node: &Node) -> Option<Problem> {
     let title = format!("visitors cannot reach node {name}");
     let problem =
         of_node(node, ProblemKind::Firewall, title, "its firewall blocks the ports 80 and 443, which routes need");
-    Some(problem.with_remedy(format!("Run '{command}' on {name}, or open these ports for your load balancer.")))
+    Some(
+        problem.with_remedy(
+            Remedy::run(format!("Open the ports on {name}"), command)
+                .or(Remedy::say("Open them only for your load balancer")),
+        ),
+    )
 }
 
 /// Returns the reasons why the traffic of a node's containers may not arrive.
@@ -287,19 +315,18 @@ pub(super) fn full_disk(tables: &Tables, node: &Node) -> Option<Problem> {
     let cause = format!("{} % of {total} are in use", disk.percent());
     let mut problem = of_node(node, ProblemKind::Disk, format!("the disk of node {name} is {state}"), cause);
     let trash = trash::on_node(tables, node.id);
-    let mut empty_trash = String::new();
+    let mut empty_trash = Remedy::default();
     if !trash.is_empty() {
         let sizes = shortened(trash.iter().map(|(volume, size)| format!("{volume} ({size})")));
         problem.evidence.push(format!("the trash has copies of {}", sizes.join(", ")));
         let names = trash.into_keys().collect::<Vec<_>>().join(" ");
         let argument = command_argument(tables, node);
-        empty_trash =
-            format!("If you no longer need these copies, run 'skep volume rm --trash --on {argument} {names}'. ");
+        empty_trash = Remedy::run(
+            "If you no longer need these copies, delete them",
+            format!("skep volume rm --trash --on {argument} {names}"),
+        );
     }
-    Some(problem.with_remedy(format!(
-        "{empty_trash}See what uses the space with 'skep --node {name} system df'. Then delete data, move a volume with 'skep \
-         volume move', or enlarge the disk."
-    )))
+    Some(problem.with_remedy(empty_trash.and(super::conditions::free_space(&name))))
 }
 
 fn port_conflict(
@@ -321,7 +348,7 @@ fn port_conflict(
     Some(Problem {
         evidence: vec![format!("clients of {host} reach the service on this port, and not the program")],
         services: vec![name.clone()],
-        remedy: "Stop that program, or publish another port.".to_owned(),
+        remedy: Remedy::say("Stop that program, or publish another port"),
         ..of_node(
             node,
             ProblemKind::PortConflict(*protocol, *port),
@@ -344,11 +371,11 @@ fn overlapping_networks(tables: &Tables) -> Vec<Problem> {
         let node = node.display_name();
         let cause = format!("subnet {subnet} of network {name} overlaps with the route to {route} on node {node}");
         let remedy = match network.spec.ingress {
-            true => format!(
-                "Remove all published ports and routes. Then run 'skep network rm {name}' and 'skep network create \
-                 --driver overlay --ingress {name}', which chooses a free subnet."
+            true => Remedy::say("Remove all published ports and routes").and(
+                Remedy::run("Then give the network a free subnet", format!("skep network rm {name}"))
+                    .then(format!("skep network create --driver overlay --ingress {name}")),
             ),
-            false => "Remove the network, and create it again with another subnet or without one.".to_owned(),
+            false => Remedy::say("Remove the network, and create it again with another subnet or without one"),
         };
         Some(Problem {
             evidence: vec!["containers and hosts with addresses in both subnets cannot reach each other".to_owned()],
@@ -369,7 +396,7 @@ fn blocked_rotation(tables: &Tables) -> Option<Problem> {
     let pending = tables.nodes.iter().filter(|node| node.description.tls.cert_issuer_public_key != issuer.public_key);
     let down = shortened(pending.filter(|node| node.status.state != NodeState::Ready).map(|node| node.display_name()));
     let cause = format!("the rotation of the root CA is waiting for nodes that are down: {}", down.join(", "));
-    let remedy = "Start them, or remove them as the problem of each node says.";
+    let remedy = Remedy::say("Start them, or remove them as the problem of each node says");
     (!down.is_empty()).then(|| {
         Problem::new(cause)
             .about(ProblemSubject::Cluster, ProblemKind::CaRotation, "the CA rotation is stuck")

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_model::constraint::Constraint;
 use skep_model::encoding::encode;
 use skep_model::problem::Problem;
+use skep_model::remedy::Remedy;
 use skep_model::resources::{Platform, Resources};
 use skep_model::units::ByteSize;
 use skep_model::{Node, NodeState, Task, device};
@@ -75,9 +76,10 @@ fn unsatisfied(nodes: &[&Node], rules: &[(&str, Constraint)]) -> Problem {
     let remedy = match label {
         Some((key, value)) => {
             let (key, value) = (key.trim(), value.trim());
-            format!("Label a node with 'skep node update --label-add {key}={value} NODE', or change the constraint.")
+            Remedy::run("Label a node", format!("skep node update --label-add {key}={value} NODE"))
+                .or(Remedy::say("Change the constraint"))
         }
-        None => "Change the constraint, or add a node that satisfies it.".to_owned(),
+        None => Remedy::say("Change the constraint, or add a node that satisfies it"),
     };
     let cause = format!("no node satisfies {}", texts.join(" and "));
     Problem { evidence: shortened(nodes.iter().map(describe)), ..Problem::new(cause).with_remedy(remedy) }
@@ -88,8 +90,9 @@ fn other_platform(nodes: &[&Node], wanted: &[Platform]) -> Problem {
     let of_node = |node: &&Node| format!("{}/{}", node.description.platform.os, node.description.architecture_alias());
     let image = list(wanted.iter().map(|platform| format!("{}/{}", platform.os, platform.architecture)).collect());
     let actual = list(nodes.iter().map(of_node).collect());
-    Problem::new(format!("its image is for {image}, but the nodes are {actual}"))
-        .with_remedy(format!("Use an image for {actual}, or add a node with the processor of the image."))
+    Problem::new(format!("its image is for {image}, but the nodes are {actual}")).with_remedy(Remedy::say(format!(
+        "Use an image for {actual}, or add a node with the CPU architecture of the image"
+    )))
 }
 
 fn missing_devices(nodes: &[&Node], wanted: &[&str]) -> Problem {
@@ -98,7 +101,7 @@ fn missing_devices(nodes: &[&Node], wanted: &[&str]) -> Problem {
         devices => format!("{} has {}", node.display_name(), shortened(devices.iter().cloned()).join(", ")),
     };
     let cause = format!("it needs {}, which no suitable node has", device::describe(wanted));
-    let problem = Problem::new(cause).with_remedy(format!("{}.", device::HOW_TO_DESCRIBE));
+    let problem = Problem::new(cause).with_remedy(Remedy::say(device::HOW_TO_DESCRIBE));
     Problem { evidence: shortened(nodes.iter().map(describe)), ..problem }
 }
 
@@ -110,8 +113,8 @@ fn unavailable(nodes: &[&Node]) -> Problem {
     let cause = format!("no suitable node is available: {}", shortened(nodes.iter().map(describe)).join(", "));
     let down = nodes.iter().find(|node| node.status.state != NodeState::Ready);
     let remedy = match down {
-        Some(_) => "Bring the node back, or let the service run on other nodes.",
-        None => "Make a node available with 'skep node activate NODE'.",
+        Some(_) => Remedy::say("Bring the node back, or let the service run on other nodes"),
+        None => Remedy::run("Make a node available", "skep node activate NODE"),
     };
     Problem {
         node: down.map(|node| node.display_name()).unwrap_or_default(),
@@ -143,7 +146,7 @@ fn no_room(tables: &Tables, nodes: &[&Node], wanted: &Resources) -> Option<Probl
             };
             let cause =
                 format!("it reserves {}, but no node has more than {} free", format(amount(wanted)), format(most));
-            let remedy = "Lower deploy.resources.reservations of this or other services, or add a node.";
+            let remedy = Remedy::say("Lower deploy.resources.reservations of this or other services, or add a node");
             let evidence = shortened(nodes.iter().map(describe));
             return Some(Problem { evidence, ..Problem::new(cause).with_remedy(remedy) });
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use skep_model::port::Protocol;
 use skep_model::problem::Problem;
+use skep_model::remedy::Remedy;
 use skep_model::{Service, Task, TaskState, Timestamp};
 
 use crate::services::listening::START_TIME;
@@ -11,6 +12,7 @@ use crate::services::listening::START_TIME;
 /// Explains why connections to a running task are refused.
 pub(super) fn wrong_port(service: &Service, tasks: &[&Task], now: Timestamp) -> Option<Problem> {
     let spec = &service.spec;
+    let name = &spec.name;
     let published = spec.ingress_ports().chain(spec.host_ports()).filter(|port| port.protocol == Protocol::Tcp);
     let published: BTreeSet<u16> = published.map(|port| port.target_port).collect();
     let routed: BTreeSet<u16> = spec.routes.iter().map(|route| route.port).filter(|&port| port != 0).collect();
@@ -39,17 +41,18 @@ pub(super) fn wrong_port(service: &Service, tasks: &[&Task], now: Timestamp) -> 
         let (cause, remedy) = match (local, seen.is_empty()) {
             (Some(_), _) => (
                 format!("it listens on 127.0.0.1:{port}, which only its own container can reach"),
-                format!("Make the program listen on 0.0.0.0:{port}."),
+                Remedy::say(format!("Make the program listen on 0.0.0.0:{port}")),
             ),
             // A program often opens a local port for debugging long before the one that it serves.
             (None, false) if !open.is_empty() || has_started => (
                 format!("it listens on {}, but {expected} port {port}", seen.join(" and ")),
-                format!("Unless it is still starting, change the port in 'ports' or 'x-routes', or make the program listen on \
-                     0.0.0.0:{port}."),
+                Remedy::say("Unless it is still starting, change the port in 'ports' or 'x-routes'")
+                    .or(Remedy::say(format!("Make the program listen on 0.0.0.0:{port}"))),
             ),
             (None, true) if has_started => (
                 format!("it listens on no port, but {expected} port {port}"),
-                format!("Read the log with 'skep logs {}'. If it needs no port, remove the port from the file.", spec.name),
+                Remedy::run("Read the log", format!("skep logs {name}"))
+                    .and(Remedy::say("If it needs no port, remove the port from the file")),
             ),
             (None, _) => return None,
         };

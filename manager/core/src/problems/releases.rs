@@ -44,7 +44,7 @@ pub(crate) fn of_failure(application: &Application, number: u64, failure: &Relea
 /// Returns the failed releases that have left more behind than the error of `skep up`.
 pub(super) fn notable_failures(tables: &Tables, now: Timestamp) -> Vec<Problem> {
     let mut problems = Vec::new();
-    for application in tables.applications.iter().filter(|application| application.preview.is_none()) {
+    for application in tables.applications.iter().filter(|application| application.preview().is_none()) {
         let all = releases(tables, application);
         for release in &all {
             let ReleaseState::Failed(failure) = &release.state else { continue };

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use skep_model::problem::Problem;
+use skep_model::remedy::Remedy;
 use skep_model::schedule::RunState;
 use skep_model::units::describe_duration;
 use skep_model::{Service, Timestamp};
@@ -18,10 +19,12 @@ pub(super) fn overdue(service: &Service, now: Timestamp) -> Option<Problem> {
     let blocking = status.runs.iter().find(|run| run.state == RunState::Active).filter(|_| delay > DELAY_MAX)?;
     let number = blocking.number;
     let age = describe_duration(now.since(blocking.started_at));
-    let remedy = format!(
-        "Read its output with 'skep service runs {name} --logs {number}'. To end it, run 'skep stop {name}' and \
-         then 'skep start {name}'. A timeout in x-schedule ends such runs automatically."
-    );
+    let remedy = Remedy::run("Read its output", format!("skep service runs {name} --logs {number}"))
+        .and(
+            Remedy::run("To end the run, restart the job", format!("skep stop {name}"))
+                .then(format!("skep start {name}")),
+        )
+        .and(Remedy::say("To end such runs automatically, set a timeout in x-schedule"));
     let evidence = vec![format!("the next run was due {} ago", describe_duration(delay))];
     Some(Problem { evidence, ..Problem::new(format!("run {number} has not ended after {age}")).with_remedy(remedy) })
 }
@@ -31,7 +34,7 @@ pub(super) fn timed_out(service: &Service) -> Option<Problem> {
     let ended = service.schedule_status.runs.iter().max_by_key(|run| run.ended_at);
     let name = &service.spec.name;
     let number = ended.filter(|run| run.timed_out)?.number;
-    let remedy =
-        format!("Read its output with 'skep service runs {name} --logs {number}', or raise the timeout in x-schedule.");
+    let remedy = Remedy::run("Read its output", format!("skep service runs {name} --logs {number}"))
+        .or(Remedy::say("Raise the timeout in x-schedule"));
     Some(Problem::new(format!("run {number} was stopped at its timeout")).with_remedy(remedy))
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use skep_model::condition::ConditionKind;
 use skep_model::constraint::Constraint;
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
+use skep_model::remedy::Remedy;
 use skep_model::service::UpdateState;
 use skep_model::task::{FailureKind, Slot};
 use skep_model::{Node, NodeId, NodeState, Service, ServiceMode, Task, TaskState, Timestamp};
@@ -112,8 +113,9 @@ pub(super) fn find(tables: &Tables, service: &Service, refusals: &Refusals, now:
         let mut problem = Problem { services: vec![name.clone()], ..reason };
         if problem.remedy.is_empty() {
             problem.remedy = match problem.node.as_str() {
-                "" => format!("If this lasts, look at its tasks with 'skep service ps {name}'."),
-                node => format!("Bring node {node} back. 'skep why {node}' shows the other choices."),
+                "" => Remedy::run("If this lasts, look at its tasks", format!("skep service ps {name}")),
+                node => Remedy::say(format!("Bring node {node} back"))
+                    .or(Remedy::run("See the other choices", format!("skep why {node}"))),
             };
         }
         problems.push(problem.about(ProblemSubject::Service(service.id), kind, title));
@@ -148,8 +150,8 @@ pub(super) fn find(tables: &Tables, service: &Service, refusals: &Refusals, now:
         let mut reason = failures::of_latest(tables, service, &tasks).unwrap_or_else(|| Problem::new(&update.message));
         // After a rollback, whether of the service or of its release, the earlier version is the broken one.
         if update.state == UpdateState::Paused && failures::fallback(tables, service).is_none() {
-            reason.remedy += &format!(" 'skep service rollback {name}' returns to the earlier version.");
-            reason.remedy = reason.remedy.trim_start().to_owned();
+            reason.remedy =
+                reason.remedy.or(Remedy::run("Return to the earlier version", format!("skep service rollback {name}")));
         }
         add(ProblemKind::Update, format!("service {name} has an unfinished update"), reason);
     }
@@ -172,7 +174,9 @@ fn without_ready_task(tables: &Tables, service: &Service, tasks: &[&Task]) -> Op
         return None;
     }
     let mut reasons = skep_model::list::shortened(live.map(|task| readiness::not_ready_reason(task))).into_iter();
-    let remedy = format!("Read the log with 'skep logs {}', and check its x-ready.", service.spec.name);
+    let name = &service.spec.name;
+    let remedy =
+        Remedy::run("Read the log", format!("skep logs {name}")).and(Remedy::say("Check the service's x-ready"));
     Some(Problem { remedy, ..Problem::new(reasons.next()?) })
         .map(|problem| Problem { evidence: reasons.collect(), ..problem })
 }
@@ -182,8 +186,14 @@ fn paused_task(tables: &Tables, tasks: &[&Task]) -> Option<Problem> {
         let node = node_of(tables, task).filter(|node| node.description.paused_tasks.contains(&task.id))?;
         let (name, host) = (task.name(), node.display_name());
         let (cause, remedy) = match node.description.conditions.contains_key(&ConditionKind::Eviction) {
-            true => (format!("it has filled the disk of node {host}"), format!("See 'skep why {host}'.")),
-            false => ("a user has paused it".to_owned(), format!("Run 'skep --node {host} unpause {name}'.")),
+            true => (
+                format!("it has filled the disk of node {host}"),
+                Remedy::run("See the node's problem", format!("skep why {host}")),
+            ),
+            false => (
+                "a user has paused it".to_owned(),
+                Remedy::run("Let it continue", format!("skep --node {host} unpause {name}")),
+            ),
         };
         Some(Problem { remedy, ..Problem::new(cause) })
     })
@@ -198,7 +208,8 @@ fn violated_constraint(tables: &Tables, service: &Service, tasks: &[&Task]) -> O
         let constraint = template.placement.constraints.iter().find(is_violated)?;
         let name = node.display_name();
         Some(Problem {
-            remedy: "Change the node or the constraint, or move the data with 'skep volume move'.".to_owned(),
+            remedy: Remedy::say("Change the node or the constraint")
+                .or(Remedy::run("Move the data", "skep volume move VOLUME NODE")),
             ..Problem::new(format!("its data is on node {name}, which no longer satisfies {constraint}"))
         })
     })

@@ -10,6 +10,7 @@ mod services;
 mod tests;
 
 use skep_model::list::shortened;
+use skep_model::remedy::Remedy;
 use skep_model::survival::{Consequence, Effect, Topic};
 use skep_model::{Node, NodeState, Timestamp};
 use skep_tables::Tables;
@@ -60,21 +61,21 @@ pub fn forecast(tables: &Tables, quorum: &Quorum, node: &Node, now: Timestamp) -
     consequences
 }
 
-fn consequence(topic: Topic, subject: &str, effect: Effect, text: String, remedy: impl Into<String>) -> Consequence {
-    Consequence { topic, subject: subject.to_owned(), effect, text, remedy: remedy.into() }
+fn consequence(topic: Topic, subject: &str, effect: Effect, text: String, remedy: Remedy) -> Consequence {
+    Consequence { topic, subject: subject.to_owned(), effect, text, remedy }
 }
 
 fn of_quorum(loss: &Loss<'_>, quorum: &Quorum) -> Consequence {
     let left = format!("{} of {} managers would be left", quorum.answering_without(loss.node), quorum.voters.len());
     if loss.keeps_quorum {
-        return consequence(Topic::Quorum, "", Effect::Survives, left, "");
+        return consequence(Topic::Quorum, "", Effect::Survives, left, Remedy::default());
     }
     let remedy = if quorum.can_spare_a_manager() {
-        "Bring back or replace the managers that are down."
+        Remedy::say("Bring back or replace the managers that are down")
     } else if loss.before.nodes.len() < 3 {
-        "Make it three nodes with 'skep node add'."
+        Remedy::run("Make it three nodes", "skep node add USER@HOST")
     } else {
-        "Make it three managers with 'skep node promote NODE'."
+        Remedy::run("Make it three managers", "skep node promote NODE")
     };
     consequence(Topic::Quorum, "", Effect::Fails, format!("{left}, so nothing would be replaced or changed"), remedy)
 }

@@ -59,6 +59,7 @@ fn fail(world: &mut World, kind: FailureKind) {
 pub(crate) fn checked_text(problem: &Problem) -> String {
     assert!((1..=70).contains(&problem.title.len()) && !problem.title.contains(": "), "{problem:?}");
     assert!(!problem.cause.is_empty() && !problem.remedy.is_empty(), "{problem:?}");
+    assert!(problem.remedy.steps.len() <= 6, "{problem:?}");
     format!("{problem} | {} | {}\n", problem.evidence.join(" | "), problem.remedy)
 }
 
@@ -225,7 +226,8 @@ fn overlay_network_that_overlaps_with_a_route_of_a_node_is_a_problem() {
 #[test]
 fn manager_that_has_lost_all_nodes_suggests_reconnecting() {
     let mut lab = World::new(3, spec(|_| {}));
-    let suggests = |lab: &World| find(&lab.tables, &BTreeSet::new(), lab.now)[0].remedy.contains("swarm reconnect");
+    let suggests =
+        |lab: &World| find(&lab.tables, &BTreeSet::new(), lab.now)[0].remedy.to_string().contains("swarm reconnect");
     lab.node(2, |node| node.status.state = NodeState::Down);
     assert!(!suggests(&lab));
     lab.node(3, |node| node.status.state = NodeState::Down);
@@ -258,7 +260,7 @@ fn failed_rollback_does_not_suggest_returning_to_the_broken_version() {
         lab.update(|task| task.force_update += 1);
         lab.change(|service| service.update_status.as_mut().unwrap().state = state);
         let problems = find(&lab.tables, &BTreeSet::new(), lab.now);
-        assert_eq!(problems[0].remedy.contains("skep service rollback web"), is_suggested, "{problems:?}");
+        assert_eq!(problems[0].remedy.to_string().contains("skep service rollback web"), is_suggested, "{problems:?}");
     }
 }
 
@@ -375,4 +377,20 @@ fn killed_program_is_not_said_to_exit() {
         task.status.container_status = Some(ContainerStatus { exit_code: 137, ..ContainerStatus::default() });
     });
     check(&lab, &["was ended by signal 9", "'skep audit-log'"]);
+}
+
+#[test]
+fn node_that_is_down_comes_before_the_service_that_needs_it() {
+    let mut spec = spec(|task| task.placement.constraints = vec!["node.hostname==n2".into()]);
+    spec.routes.push(skep_model::route::Route { host: "shop.test".into(), port: 80, ..Default::default() });
+    let mut lab = world(spec);
+    lab.node(2, |node| node.status.state = NodeState::Down);
+    pass(&mut lab, 600);
+
+    let mut problems = find(&lab.tables, &BTreeSet::new(), lab.now);
+    problems.retain(|problem| matches!(problem.key.kind, ProblemKind::Down | ProblemKind::Tasks));
+    assert!(effect(&lab.tables, &problems[1]) < effect(&lab.tables, &problems[0]), "the service has the worse effect");
+    sort(&lab.tables, &mut problems);
+    let titles = Vec::from_iter(problems.iter().map(|problem| problem.title.as_str()));
+    assert_eq!(titles, ["node n2 is down", "service web runs 0 of 1 tasks"]);
 }

@@ -14,6 +14,7 @@ use std::time::Duration;
 use skep_model::certificate::HookState;
 use skep_model::dns::{DnsConnection, DnsControl, DnsProvider};
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
+use skep_model::remedy::Remedy;
 use skep_model::route::Route;
 use skep_model::{DnsName, Extensible, Node, NodeState, ObjectKey, Timestamp};
 use skep_tables::{Tables, Transaction};
@@ -349,18 +350,18 @@ pub(crate) fn leading_to<'a>(tables: &'a Tables, node: &Node) -> Vec<(&'a str, &
 }
 
 /// Returns what a user can do so that the cluster takes a node's address out of a name's records.
-pub(crate) fn remedy(tables: &Tables, name: &DnsName) -> String {
+pub(crate) fn remedy(tables: &Tables, name: &DnsName) -> Remedy {
+    let host = &name.host;
     match name.control {
         _ if routes::dns_connection(tables).is_none() => {
-            "Let Skep change the records with 'skep dns connect', or point them at an address of 'skep settings \
-             --floating-ip'."
-                .to_owned()
+            Remedy::run("Let Skep change the records", "skep dns connect PROVIDER")
+                .or(Remedy::run("Point them at a floating address", "skep settings --floating-ip ADDRESS"))
         }
-        DnsControl::Foreign => "Let Skep change the records with 'skep dns manage'.".to_owned(),
+        DnsControl::Foreign => Remedy::run("Let Skep change the records", format!("skep dns manage {host}")),
         DnsControl::Alias(_) | DnsControl::NoZone => {
-            "Make the name a CNAME for the host of a route that Skep manages: see 'skep dns ls'.".to_owned()
+            Remedy::run("Make the name a CNAME for one of the hosts that Skep manages", "skep dns ls")
         }
-        DnsControl::Managed | DnsControl::Unknown => "See 'skep dns ls'.".to_owned(),
+        DnsControl::Managed | DnsControl::Unknown => Remedy::run("See the state of the records", "skep dns ls"),
     }
 }
 
@@ -375,9 +376,11 @@ pub(crate) fn problems(tables: &Tables) -> Vec<Problem> {
         let subject = ProblemSubject::Host((*hosts.first()?).to_owned());
         let hosts = skep_model::list::shortened(hosts.into_iter().map(str::to_owned)).join(", ");
         let problem = Problem::new(format!("cannot update the DNS records of {hosts}: {error}"));
-        Some(problem.about(subject, ProblemKind::Dns, "DNS updates fail").with_remedy(
-            "Until this works, the records do not follow the nodes. To replace the credential, run 'skep dns connect' again.",
-        ))
+        Some(
+            problem
+                .about(subject, ProblemKind::Dns, "DNS updates fail")
+                .with_remedy(Remedy::run("If the credential is wrong, replace it", "skep dns connect PROVIDER")),
+        )
     };
     by_error.into_iter().filter_map(problem).collect()
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use skep_model::certificate::{FLOATING_IP_LEASE, FloatingIpHolder, HookState, RouteSettingsSpec};
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
+use skep_model::remedy::Remedy;
 use skep_model::{Node, NodeId, SecretBytes, Timestamp};
 use skep_tables::{Tables, Transaction};
 
@@ -173,14 +174,17 @@ pub(crate) fn problem(tables: &Tables) -> Option<Problem> {
             "the hook cannot move the floating address {address} to {}: {error}",
             node.display_name()
         ))
-        .with_remedy("The leader tries again. To replace the script, run 'skep settings --floating-ip-hook FILE'."),
+        .with_remedy(Remedy::run(
+            "The leader tries again, but you can replace the script",
+            "skep settings --floating-ip-hook FILE",
+        )),
         Some((_, node)) if public_addresses::can_serve(node) && node.description.floating_ip_problem.is_none() => {
             return None;
         }
         Some(_) | None => Problem {
             evidence: skep_model::list::shortened(failures),
             ..Problem::new(format!("no working node holds the floating address {address}"))
-                .with_remedy("It needs a node that serves routes, and that is in the LAN of the address.")
+                .with_remedy(Remedy::say("Add a node that serves routes, and that is in the LAN of the address"))
         },
     };
     Some(problem.about(ProblemSubject::Cluster, ProblemKind::FloatingIp, "the floating address does not work"))

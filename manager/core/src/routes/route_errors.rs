@@ -8,6 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
+use skep_model::remedy::Remedy;
 use skep_model::route::RouteErrors;
 use skep_model::{Service, Timestamp};
 use skep_tables::{Tables, Transaction};
@@ -116,15 +117,18 @@ pub(crate) fn problems(tables: &Tables) -> Vec<Problem> {
         let address = route.address();
         let Some(errors) = service.failing_routes.get(&address) else { continue };
         let name = &service.spec.name;
+        let host = &route.host;
         let mut problem = Problem {
             evidence: vec![format!("in the hour before, it was {} %", errors.usual_percent)],
             services: vec![name.clone()],
-            remedy: format!("See 'skep logs --since 10m {name}' and 'skep route logs --since 10m {}'.", route.host),
+            remedy: Remedy::run("Read the logs", format!("skep logs --since 10m {name}"))
+                .then(format!("skep route logs --since 10m {host}")),
             ..Problem::new(format!("{} % of the requests to {address} fail", errors.percent))
         };
         if let Some((application, number)) = suspected_release(tables, service, errors.since) {
             problem.cause += &format!(" since release {number} of {application}");
-            problem.remedy = format!("To undo the release, run 'skep rollback -p {application}'. {}", problem.remedy);
+            problem.remedy =
+                Remedy::run("Undo the release", format!("skep rollback -p {application}")).or(problem.remedy);
         }
         let title = format!("requests to {address} fail");
         problems.push(problem.about(ProblemSubject::Service(service.id), ProblemKind::RouteErrors(address), title));

@@ -234,6 +234,8 @@ mod tests {
                 previous_spec: Some(ServiceSpec { task_template: old.clone(), ..ServiceSpec::default() }),
                 endpoint: Endpoint::default(),
                 update_status: Some(UpdateStatus {
+                    operation: None,
+                    parent: None,
                     state,
                     started_at: now,
                     completed_at: None,

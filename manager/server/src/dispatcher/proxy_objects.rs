@@ -59,7 +59,7 @@ fn service_routes(tables: &Tables, service: &Service) -> Option<ServiceRoutes> {
     }
     let served = |route: &Route| ServedRoute {
         pause: service.pause_of(route).map(|(_, pause)| pause.clone()),
-        preview_host: tables.application(service.owner).and_then(|owner| Some(owner.preview.as_ref()?.host.clone())),
+        preview_host: tables.application(service.owner).and_then(|owner| Some(owner.preview()?.host.clone())),
         ..with_secrets(tables, route)
     };
     let routes = service.served_routes().map(served).collect();

@@ -1,8 +1,8 @@
 //! Writes the settings of a service's containers.
 
 use serde_json::Value;
-use skep_model::TaskSpec;
 use skep_model::container::{AppArmorMode, ContainerSpec, HealthConfig, Privileges, SeccompMode};
+use skep_model::task::ResourceRequirements;
 use skep_model::units::{ByteSize, Nanos};
 
 use super::entry::{Entry, duration, optional_duration, own_labels, size};
@@ -36,64 +36,98 @@ fn command(words: &[String]) -> Value {
     if words.iter().all(is_plain) { words.join(" ").into() } else { words.into() }
 }
 
-pub(super) fn add_other_keys(entry: &mut Entry, task: &TaskSpec) {
-    let container = &task.container;
-    entry.set("healthcheck", container.healthcheck.as_ref().map(health));
-    entry.set("hostname", &*container.hostname);
-    entry.set("user", &*container.user);
-    entry.set("group_add", &container.groups[..]);
-    entry.set("working_dir", &*container.dir);
-    entry.set("init", container.init);
-    entry.set("tty", container.tty);
-    entry.set("stdin_open", container.open_stdin);
-    entry.set("read_only", container.read_only);
-    entry.set("stop_signal", &*container.stop_signal);
-    entry.set(
-        "stop_grace_period",
-        optional_duration(container.stop_grace_period.filter(|it| *it != STOP_GRACE_PERIOD_DEFAULT)),
-    );
+pub(super) fn add_other_keys(entry: &mut Entry, container: &ContainerSpec) {
+    let ContainerSpec {
+        labels,
+        hostname,
+        dir,
+        user,
+        groups,
+        privileges,
+        init,
+        tty,
+        open_stdin,
+        read_only,
+        stop_signal,
+        stop_grace_period,
+        healthcheck,
+        hosts,
+        dns,
+        sysctls,
+        capability_add,
+        capability_drop,
+        ulimits,
+        oom_score_adj,
+        privileged,
+        devices,
+        // `first_keys` writes these.
+        image: _,
+        command: _,
+        args: _,
+        env: _,
+        // `Writer::service` writes these, with their top-level sections.
+        mounts: _,
+        secrets: _,
+        configs: _,
+        // A file has no credentials, and Linux has only one kind of isolation.
+        registry_auth: _,
+        isolation: _,
+    } = container.clone();
 
-    let mut hosts = Vec::new();
-    for line in &container.hosts {
+    entry.set("healthcheck", healthcheck.as_ref().map(health));
+    entry.set("hostname", &*hostname);
+    entry.set("user", &*user);
+    entry.set("group_add", &groups[..]);
+    entry.set("working_dir", &*dir);
+    entry.set("init", init);
+    entry.set("tty", tty);
+    entry.set("stdin_open", open_stdin);
+    entry.set("read_only", read_only);
+    entry.set("stop_signal", &*stop_signal);
+    entry.set("stop_grace_period", optional_duration(stop_grace_period.filter(|it| *it != STOP_GRACE_PERIOD_DEFAULT)));
+
+    let mut extra_hosts = Vec::new();
+    for line in &hosts {
         let mut words = line.split_whitespace();
         let address = words.next().unwrap_or_default();
-        hosts.extend(words.map(|name| format!("{name}={address}")));
+        extra_hosts.extend(words.map(|name| format!("{name}={address}")));
     }
-    entry.set("extra_hosts", hosts);
-    let dns = container.dns.clone().unwrap_or_default();
+    entry.set("extra_hosts", extra_hosts);
+    let dns = dns.unwrap_or_default();
     entry.set("dns", dns.nameservers);
     entry.set("dns_search", dns.search);
     entry.set("dns_opt", dns.options);
 
     let short = |names: &[String]| names.iter().map(|name| name.trim_start_matches("CAP_")).collect::<Value>();
-    entry.set("privileged", container.privileged);
-    entry.set("cap_add", short(&container.capability_add));
-    entry.set("cap_drop", short(&container.capability_drop));
-    entry.set("security_opt", container.privileges.as_ref().map(security_options));
-    let devices =
-        container.devices.iter().map(|it| [&*it.path_on_host, &it.path_in_container, &it.cgroup_permissions].join(":"));
+    entry.set("privileged", privileged);
+    entry.set("cap_add", short(&capability_add));
+    entry.set("cap_drop", short(&capability_drop));
+    entry.set("security_opt", privileges.as_ref().map(security_options));
+    let devices = devices.iter().map(|it| [&*it.path_on_host, &it.path_in_container, &it.cgroup_permissions].join(":"));
     entry.set("devices", devices.map(|text| text.trim_end_matches(':').to_owned()).collect::<Value>());
-    entry.set("sysctls", Entry::of(&container.sysctls));
-    let mut ulimits = Entry::default();
-    for limit in &container.ulimits {
+    entry.set("sysctls", Entry::of(&sysctls));
+    let mut limits = Entry::default();
+    for limit in &ulimits {
         let mut both = Entry::default();
         both.insert("soft", limit.soft);
         both.insert("hard", limit.hard);
-        ulimits.insert(&limit.name, if limit.soft == limit.hard { Value::from(limit.soft) } else { both.into() });
+        limits.insert(&limit.name, if limit.soft == limit.hard { Value::from(limit.soft) } else { both.into() });
     }
-    entry.set("ulimits", ulimits);
-    entry.set("oom_score_adj", container.oom_score_adj);
+    entry.set("ulimits", limits);
+    entry.set("oom_score_adj", oom_score_adj);
 
-    let memory = task.resources.limits.as_ref().map_or(0, |limits| limits.memory_bytes.0);
-    match task.resources.swap_bytes {
+    entry.set("labels", own_labels(&labels));
+}
+
+/// Adds the limits of swap, which Compose does not have in the section `deploy`.
+pub(super) fn add_swap(entry: &mut Entry, resources: &ResourceRequirements) {
+    let memory = resources.limits.as_ref().map_or(0, |limits| limits.memory_bytes.0);
+    match resources.swap_bytes {
         Some(-1) => entry.set("memswap_limit", -1),
         Some(swap) => entry.set("memswap_limit", size(ByteSize(memory.saturating_add(swap)))),
         None => {}
     }
-    entry.set("mem_swappiness", task.resources.memory_swappiness);
-    let logging = task.log_driver.clone().unwrap_or_default();
-    entry.set("logging", Entry::default().with("driver", logging.name).with("options", Entry::of(&logging.options)));
-    entry.set("labels", own_labels(&container.labels));
+    entry.set("mem_swappiness", resources.memory_swappiness);
 }
 
 fn health(check: &HealthConfig) -> Entry {

@@ -5,6 +5,7 @@ use skep_model::generic_resource::GenericResource;
 use skep_model::port::{PortConfig, Protocol, PublishMode};
 use skep_model::scaling::Locality;
 use skep_model::service::{EndpointMode, FailureAction, UpdateConfig, UpdateOrder};
+use skep_model::task::Placement;
 use skep_model::task::{ResourceRequirements, RestartCondition, RestartPolicy};
 use skep_model::units::{NanoCpus, Nanos};
 use skep_model::{ServiceMode, ServiceSpec};
@@ -38,6 +39,12 @@ pub(super) fn restart(spec: &ServiceSpec) -> Option<&'static str> {
         RestartCondition::OnFailure => spec.mode.is_job().then_some("on-failure"),
         RestartCondition::None => Some("no"),
     }
+}
+
+/// Returns the value of `platform`. A list of several comes from Docker's client, which copies it from the image.
+pub(super) fn platform(spec: &ServiceSpec) -> Option<String> {
+    let [only] = &spec.task_template.placement.platforms[..] else { return None };
+    Some(format!("{}/{}", only.os, only.architecture))
 }
 
 pub(super) fn ports(spec: &ServiceSpec) -> Vec<Value> {
@@ -88,13 +95,14 @@ pub(super) fn section(spec: &ServiceSpec, is_awaited: bool) -> Entry {
     }
     entry.set("endpoint_mode", (spec.endpoint_mode() == EndpointMode::Dnsrr).then_some("dnsrr"));
 
-    let placement = &spec.task_template.placement;
-    let preferences =
-        placement.preferences.iter().map(|it| Entry::default().with("spread", &*it.spread.spread_descriptor));
+    // `platform` writes the first list of platforms. A deployment reads the second one from the image again.
+    let Placement { constraints, preferences, max_replicas, platforms: _, image_platforms: _ } =
+        &spec.task_template.placement;
+    let preferences = preferences.iter().map(|it| Entry::default().with("spread", &*it.spread.spread_descriptor));
     let placement = Entry::default()
-        .with("constraints", &placement.constraints[..])
+        .with("constraints", &constraints[..])
         .with("preferences", preferences.collect::<Vec<_>>())
-        .with("max_replicas_per_node", placement.max_replicas);
+        .with("max_replicas_per_node", *max_replicas);
     entry.set("placement", placement);
     entry.set("resources", resources(&spec.task_template.resources));
     entry.set("restart_policy", Some(policy(spec)).filter(has_details).as_ref().map(restart_policy));
@@ -108,9 +116,11 @@ pub(super) fn section(spec: &ServiceSpec, is_awaited: bool) -> Entry {
 }
 
 fn resources(resources: &ResourceRequirements) -> Entry {
+    // `container::add_swap` writes the last two.
+    let ResourceRequirements { limits, reservations, swap_bytes: _, memory_swappiness: _ } = resources;
     let cpus = |NanoCpus(nanos)| (nanos != 0).then(|| (nanos as f64 / 1e9).to_string());
-    let limits = resources.limits.clone().unwrap_or_default();
-    let reserved = resources.reservations.clone().unwrap_or_default();
+    let limits = limits.clone().unwrap_or_default();
+    let reserved = reservations.clone().unwrap_or_default();
     let generic = reserved.generic.iter().filter_map(|resource| {
         let GenericResource::Discrete { kind, value } = resource else { return None };
         let amount = Entry::default().with("kind", &**kind).with("value", *value);
@@ -128,34 +138,39 @@ fn resources(resources: &ResourceRequirements) -> Entry {
 }
 
 fn restart_policy(policy: &RestartPolicy) -> Entry {
-    let condition = match policy.condition {
+    let RestartPolicy { condition, delay, max_attempts, window } = policy.clone();
+
+    let condition = match condition {
         RestartCondition::None => "none",
         RestartCondition::OnFailure => "on-failure",
         RestartCondition::Any => "any",
     };
     Entry::default()
         .with("condition", condition)
-        .with("delay", optional_duration(policy.delay))
-        .with("max_attempts", policy.max_attempts)
-        .with("window", optional_duration(policy.window))
+        .with("delay", optional_duration(delay))
+        .with("max_attempts", max_attempts)
+        .with("window", optional_duration(window))
 }
 
 fn update(config: &UpdateConfig) -> Entry {
+    let UpdateConfig { parallelism, delay, failure_action, monitor, max_failure_ratio, order, stop_first_if_full } =
+        config.clone();
+
     let mut entry = Entry::default();
-    if config.parallelism != 1 {
-        entry.insert("parallelism", config.parallelism);
+    if parallelism != 1 {
+        entry.insert("parallelism", parallelism);
     }
-    let failure_action = match config.failure_action {
+    let failure_action = match failure_action {
         FailureAction::Pause => "",
         FailureAction::Continue => "continue",
         FailureAction::Rollback => "rollback",
     };
     // The leader chooses the order again.
-    let is_chosen = config.order == UpdateOrder::StartFirst && !config.stop_first_if_full;
+    let is_chosen = order == UpdateOrder::StartFirst && !stop_first_if_full;
     entry
-        .with("delay", duration(config.delay))
+        .with("delay", duration(delay))
         .with("failure_action", failure_action)
-        .with("monitor", optional_duration(config.monitor.filter(|monitor| *monitor != DELAY_DEFAULT)))
-        .with("max_failure_ratio", config.max_failure_ratio.to_string().parse::<f64>().ok())
+        .with("monitor", optional_duration(monitor.filter(|monitor| *monitor != DELAY_DEFAULT)))
+        .with("max_failure_ratio", max_failure_ratio.to_string().parse::<f64>().ok())
         .with("order", is_chosen.then_some("start-first"))
 }

@@ -10,35 +10,61 @@ use super::entry::{Entry, duration, optional_duration, size};
 
 /// Returns an entry of `x-routes`. `secret` and `service` return the keys of a secret and of a service.
 pub(super) fn route(route: &Route, mut secret: impl FnMut(&str) -> String, service: impl Fn(&str) -> String) -> Value {
-    let forward_auth = route.forward_auth.as_ref().map(|auth| {
+    let Route {
+        host,
+        path,
+        port,
+        redirect,
+        strip_prefix,
+        basic_auth,
+        forward_auth,
+        allow,
+        request_headers,
+        response_headers,
+        max_body,
+        response_timeout,
+        idle_timeout,
+        sticky_cookie,
+        compress,
+        http_only,
+        certificate,
+        container_https,
+        rate_limit,
+        concurrency_limit,
+        drain_timeout,
+        plain_prefix,
+        no_rollback,
+    } = route.clone();
+
+    let forward_auth = forward_auth.as_ref().map(|auth| {
         let entry = Entry::default().with("service", service(&auth.service)).with("port", auth.port);
         entry.with("path", &*auth.path).with("headers", &auth.headers[..])
     });
     let settings = Entry::default()
-        .with("redirect", &*route.redirect)
-        .with("plain_prefix", route.plain_prefix)
-        .with("strip_prefix", route.strip_prefix)
-        .with("http_only", route.http_only)
-        .with("no_rollback", route.no_rollback)
-        .with("container_https", route.container_https)
-        .with("certificate", route.certificate.as_ref().map(|it| secret(&it.name)))
-        .with("basic_auth", route.basic_auth.as_ref().map(|it| secret(&it.name)))
+        .with("redirect", &*redirect)
+        .with("plain_prefix", plain_prefix)
+        .with("strip_prefix", strip_prefix)
+        .with("http_only", http_only)
+        .with("no_rollback", no_rollback)
+        .with("container_https", container_https)
+        .with("certificate", certificate.as_ref().map(|it| secret(&it.name)))
+        .with("basic_auth", basic_auth.as_ref().map(|it| secret(&it.name)))
         .with("forward_auth", forward_auth)
-        .with("allow", route.allow.iter().map(ToString::to_string).collect::<Value>())
-        .with("rate_limit", route.rate_limit.map(String::from))
-        .with("concurrency_limit", route.concurrency_limit.map(u32::from))
-        .with("request_headers", Entry::of(&route.request_headers))
-        .with("response_headers", Entry::of(&route.response_headers))
-        .with("max_body", route.max_body.and_then(size))
-        .with("response_timeout", optional_duration(route.response_timeout))
-        .with("idle_timeout", optional_duration(route.idle_timeout))
-        .with("drain_timeout", optional_duration(route.drain_timeout))
-        .with("sticky", &*route.sticky_cookie)
-        .with("compress", route.compress);
+        .with("allow", allow.iter().map(ToString::to_string).collect::<Value>())
+        .with("rate_limit", rate_limit.map(String::from))
+        .with("concurrency_limit", concurrency_limit.map(u32::from))
+        .with("request_headers", Entry::of(&request_headers))
+        .with("response_headers", Entry::of(&response_headers))
+        .with("max_body", max_body.and_then(size))
+        .with("response_timeout", optional_duration(response_timeout))
+        .with("idle_timeout", optional_duration(idle_timeout))
+        .with("drain_timeout", optional_duration(drain_timeout))
+        .with("sticky", &*sticky_cookie)
+        .with("compress", compress);
     if settings.is_empty() {
-        return format!("{}:{}", route.address(), route.port).into();
+        return format!("{}:{}", route.address(), port).into();
     }
-    Entry::default().with("host", &*route.host).with("path", &*route.path).with("port", route.port).and(settings).into()
+    Entry::default().with("host", &*host).with("path", &*path).with("port", port).and(settings).into()
 }
 
 pub(super) fn add_to_service(entry: &mut Entry, spec: &ServiceSpec) {

@@ -45,6 +45,7 @@ fn exported_file_gives_the_same_services() {
 services:
   db:
     image: postgres:16
+    platform: linux/arm64
     entrypoint: []
     command: [sh, -c, 'echo "$$HOME" # no comment']
     environment: {A: "no", B: "1", C: "", D: "two\nlines", E: "22:22", F: "a$$b", G: "null", H: "1e3", I: "0o7"}

@@ -35,11 +35,11 @@ pub(super) struct Origin {
 
 impl Origin {
     pub(super) fn of(tables: &Tables, copy: &Application) -> Option<Self> {
-        let original = tables.applications.get(copy.copy_of?)?;
+        let original = tables.applications.get(copy.original()?)?;
         let application = original.name.clone();
         // An application without services has no row that could explain a short name.
         let has_row = services_of(tables, original).next().is_some();
-        Some(match &copy.preview {
+        Some(match copy.preview() {
             Some(_) if !has_row => Self { application, short_name: copy.name.clone(), tag: "preview" },
             Some(preview) => Self { application, short_name: preview.name.clone(), tag: "preview" },
             None => Self { application, short_name: "backups".to_owned(), tag: "test" },

@@ -116,7 +116,7 @@ fn warning(snapshot: &Snapshot, services: &[&Arc<Service>]) -> Option<Badge> {
         (&ProblemSubject::Application(id), _) => owner == Owner::Application(id),
         _ => services.iter().any(|service| problem.services.contains(&service.spec.name)),
     };
-    let worst = snapshot.problems.iter().find(is_own)?;
+    let worst = snapshot.problems.iter().filter(is_own).min_by_key(|problem| effect(tables, problem))?;
     match effect(tables, worst) {
         Effect::Preview if matches!(worst.key.kind, ProblemKind::GitCommit(..)) => Some(Badge(IDLE, "not updated")),
         Effect::NotUpdated => Some(Badge(WARN, "not updated")),
@@ -153,7 +153,7 @@ impl<'a> Overview<'a> {
             let application = tables.application_name(service.owner);
             let name = application.unwrap_or(&service.spec.name);
             // Previews follow their original.
-            let original = tables.application(service.owner).and_then(|copy| tables.applications.get(copy.copy_of?));
+            let original = tables.application(service.owner).and_then(|copy| tables.applications.get(copy.original()?));
             let place = (application.is_none(), original.map_or(name, |original| &original.name), original.is_some());
             groups.entry((place, name)).or_default().push(service);
         }

@@ -59,7 +59,7 @@ pub(super) fn order(scope: &ImageScope, application: &str) -> Option<BuildOrder>
     let confinement = scope.is_confined().then(|| {
         // A branch gets neither the caches nor the rights of the person who builds it.
         let user = scope.deployer.as_ref().map_or_else(|| "admin".to_owned(), |user| user.id.to_string());
-        let mut cache = match owner.map(|owner| (owner.id, owner.copy_of)) {
+        let mut cache = match owner.map(|owner| (owner.id, owner.original())) {
             Some((_, Some(original))) => format!("{user} for previews of {original}"),
             Some((id, None)) => format!("{user} for {id}"),
             None => user,

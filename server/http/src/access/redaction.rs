@@ -67,7 +67,7 @@ impl EventFilter {
 
 /// The type of a response, if it has to be looked at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Redaction {
+pub enum Redaction {
     None,
     Info,
     Node,

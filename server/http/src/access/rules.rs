@@ -1,9 +1,11 @@
-//! The routes that viewers, deployers and the read-only socket may use. Any other route is only for admins.
+//! The table of routes, in which each route names the roles that may use it, and the check of a call against that table.
 
-#[cfg(test)]
-mod tests;
+use std::sync::Arc;
 
+use axum::Router;
+use axum::handler::Handler;
 use axum::http::Method;
+use axum::routing::{MethodFilter, on};
 use serde::Deserialize;
 use skep_api_types::exec::ExecConfig;
 use skep_manager_core::access;
@@ -12,18 +14,19 @@ use skep_model::{Owner, User};
 use skep_raft_store::Tables;
 
 use super::Call;
-use super::redaction::{LimitedClient, Redaction};
+use super::redaction::LimitedClient;
+pub use super::redaction::Redaction;
 use crate::filters::Filters;
 use crate::json::parse;
 use crate::query::{Query, is_on};
-use crate::{ApiError, State};
+use crate::{ApiError, DaemonState, State};
 
 /// The filters for containers that do not test a hidden field.
 const CONTAINER_FILTERS: [&str; 7] = ["health", "id", "is-task", "label", "name", "network", "status"];
 
 /// A role without the rights of root.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LimitedRole {
+pub enum LimitedRole {
     /// The role of the read-only socket, which no user can have. Proxies such as Traefik find services
     /// with it. They face the internet, and may be compromised.
     ReadOnly,
@@ -31,14 +34,42 @@ enum LimitedRole {
     Deployer,
 }
 
-const ALL: &[LimitedRole] = &[LimitedRole::ReadOnly, LimitedRole::Viewer, LimitedRole::Deployer];
-const READ_ONLY: &[LimitedRole] = &[LimitedRole::ReadOnly];
-const USERS: &[LimitedRole] = &[LimitedRole::Viewer, LimitedRole::Deployer];
-const DEPLOYERS: &[LimitedRole] = &[LimitedRole::Deployer];
+/// The clients that may use a route apart from admins, and what they get.
+#[derive(Clone, Copy, Debug)]
+pub struct Permission {
+    pub roles: &'static [LimitedRole],
+    pub condition: Condition,
+    pub redaction: Redaction,
+}
+
+/// Only admins, who may use every route.
+pub const ADMIN: Permission = Permission::of(&[]);
+pub const DEPLOYER: Permission = Permission::of(&[LimitedRole::Deployer]);
+/// All users.
+pub const VIEWER: Permission = Permission::of(&[LimitedRole::Viewer, LimitedRole::Deployer]);
+pub const READ_ONLY: Permission = Permission::of(&[LimitedRole::ReadOnly]);
+/// All users, and the read-only socket.
+pub const ANYONE: Permission = Permission::of(&[LimitedRole::ReadOnly, LimitedRole::Viewer, LimitedRole::Deployer]);
+
+impl Permission {
+    const fn of(roles: &'static [LimitedRole]) -> Self {
+        Self { roles, condition: Condition::None, redaction: Redaction::None }
+    }
+
+    #[must_use]
+    pub const fn when(self, condition: Condition) -> Self {
+        Self { condition, ..self }
+    }
+
+    #[must_use]
+    pub const fn redact(self, redaction: Redaction) -> Self {
+        Self { redaction, ..self }
+    }
+}
 
 /// A condition in addition to the role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Condition {
+pub enum Condition {
     None,
     /// The route only executes commands, whose changes the leader checks.
     Command,
@@ -60,118 +91,68 @@ enum Condition {
     OwnImages,
 }
 
-/// The methods, the pattern of the route, the roles, their condition, and the change of the response.
-type Rule = (&'static str, &'static str, &'static [LimitedRole], Condition, Redaction);
+/// The permission for one method of one route.
+#[derive(Clone, Debug)]
+pub struct Rule {
+    pub method: Method,
+    /// The pattern of the path, such as `/nodes/{id}`.
+    pub route: String,
+    pub permission: Permission,
+}
 
-#[rustfmt::skip]
-const RULES: &[Rule] = &[
-    ("GET HEAD", "/_ping", ALL, Condition::None, Redaction::None),
-    ("GET", "/version", ALL, Condition::None, Redaction::None),
-    ("GET", "/info", ALL, Condition::None, Redaction::Info),
-    ("GET", "/nodes", ALL, Condition::None, Redaction::Nodes),
-    ("GET", "/nodes/{id}", ALL, Condition::None, Redaction::Node),
-    ("GET", "/services", ALL, Condition::None, Redaction::Services),
-    ("GET", "/services/{id}", ALL, Condition::None, Redaction::Service),
-    ("GET", "/services/{id}/logs", USERS, Condition::PlainLogs, Redaction::None),
-    ("GET", "/tasks", ALL, Condition::None, Redaction::Tasks),
-    ("GET", "/tasks/{id}", ALL, Condition::None, Redaction::Task),
-    ("GET", "/tasks/{id}/logs", USERS, Condition::PlainLogs, Redaction::None),
-    ("GET", "/networks", ALL, Condition::None, Redaction::Networks),
-    ("GET", "/networks/{id}", ALL, Condition::None, Redaction::Network),
-    ("GET", "/volumes", USERS, Condition::None, Redaction::Volumes),
-    ("GET", "/skep/v1/applications", USERS, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/applications/{name}", USERS, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/applications/{name}/diff", USERS, Condition::None, Redaction::Differences),
-    ("GET", "/skep/v1/backups", USERS, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/client", USERS, Condition::None, Redaction::None),
-    ("POST", "/skep/v1/connection", USERS, Condition::None, Redaction::None),
-    ("POST", "/skep/v1/dashboard/links", USERS, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/dns", USERS, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/git", USERS, Condition::None, Redaction::None),
-    // The handler leaves out the commands of users.
-    ("GET", "/skep/v1/history", USERS, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/logs", USERS, Condition::PlainLogs, Redaction::None),
-    ("GET", "/skep/v1/logs/histogram", USERS, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/metrics", USERS, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/all-operations", USERS, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/operations", USERS, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/previews", USERS, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/previews/{name}/settings", USERS, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/problems", USERS, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/resolve", USERS, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/routes", USERS, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/routes/ca", USERS, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/routes/logs", USERS, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/services/{id}/runs", USERS, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/volumes", USERS, Condition::None, Redaction::ManagedVolumes),
+/// Routes with their handlers and their permissions. A route cannot be added without saying who may use it.
+#[derive(Debug, Default)]
+#[must_use]
+pub struct RouteTable {
+    pub(crate) router: Router<Arc<DaemonState>>,
+    pub rules: Vec<Rule>,
+}
 
-    ("GET", "/containers/json", READ_ONLY, Condition::PlainContainers, Redaction::Containers),
-    ("GET", "/containers/{id}/json", READ_ONLY, Condition::PlainContainers, Redaction::Container),
-    // The handler applies the `EventFilter`.
-    ("GET", "/events", READ_ONLY, Condition::None, Redaction::None),
-    ("GET", "/networks/", READ_ONLY, Condition::None, Redaction::Networks),
-    ("GET HEAD", "/unsupported-api-version/{version}", READ_ONLY, Condition::None, Redaction::None),
+/// Defines a function of [`RouteTable`] for each HTTP method.
+macro_rules! methods {
+    ($($name:ident: $method:ident),*) => {$(
+        pub fn $name<T: 'static>(mut self, route: &str, handler: impl Handler<T, Arc<DaemonState>>, permissions: &[Permission]) -> Self {
+            self.router = self.router.route(route, on(MethodFilter::$method, handler));
+            self.permit(Method::$method, route, permissions)
+        }
+    )*};
+}
 
-    ("DELETE", "/skep/v1/applications/{name}", DEPLOYERS, Condition::OwnApplication, Redaction::None),
-    ("POST", "/skep/v1/applications/{name}/deploy", DEPLOYERS, Condition::OwnApplication, Redaction::None),
-    ("POST", "/skep/v1/applications/{name}/images", DEPLOYERS, Condition::OwnApplication, Redaction::None),
-    ("POST", "/skep/v1/applications/{name}/plan", DEPLOYERS, Condition::OwnApplication, Redaction::None),
-    ("POST", "/skep/v1/applications/{name}/rollback", DEPLOYERS, Condition::OwnApplication, Redaction::None),
-    ("POST", "/skep/v1/applications/{name}/seal", DEPLOYERS, Condition::OwnApplication, Redaction::None),
-    ("POST", "/skep/v1/git/{name}/check", DEPLOYERS, Condition::Command, Redaction::None),
-    ("POST", "/skep/v1/git/{name}/pause", DEPLOYERS, Condition::Command, Redaction::None),
-    ("POST", "/skep/v1/git/{name}/resume", DEPLOYERS, Condition::Command, Redaction::None),
-    ("POST", "/skep/v1/git/{name}/retry", DEPLOYERS, Condition::Command, Redaction::None),
-    ("POST", "/skep/v1/previews/{name}/up", DEPLOYERS, Condition::Command, Redaction::None),
-    ("POST", "/skep/v1/previews/{name}/down", DEPLOYERS, Condition::Command, Redaction::None),
-    ("POST", "/skep/v1/routes/pause", DEPLOYERS, Condition::Command, Redaction::None),
-    ("POST", "/skep/v1/routes/resume", DEPLOYERS, Condition::Command, Redaction::None),
-    ("POST", "/services/create", DEPLOYERS, Condition::Command, Redaction::None),
-    ("DELETE", "/services/{id}", DEPLOYERS, Condition::Command, Redaction::None),
-    ("POST", "/services/{id}/update", DEPLOYERS, Condition::Command, Redaction::None),
-    ("POST", "/skep/v1/services/{id}/run", DEPLOYERS, Condition::Command, Redaction::None),
-    ("POST", "/skep/v1/services/{id}/runs", DEPLOYERS, Condition::Command, Redaction::None),
-    ("POST", "/skep/v1/services/{id}/start", DEPLOYERS, Condition::Command, Redaction::None),
-    ("POST", "/skep/v1/services/{id}/stop", DEPLOYERS, Condition::Command, Redaction::None),
-    ("POST", "/skep/v1/one-offs/{id}/start", DEPLOYERS, Condition::Command, Redaction::None),
-    ("GET", "/secrets", DEPLOYERS, Condition::None, Redaction::Payloads),
-    ("GET", "/secrets/{id}", DEPLOYERS, Condition::None, Redaction::Payload),
-    ("DELETE", "/secrets/{id}", DEPLOYERS, Condition::Command, Redaction::None),
-    ("POST", "/secrets/create", DEPLOYERS, Condition::Command, Redaction::None),
-    ("POST", "/skep/v1/secrets/{id}/rotate", DEPLOYERS, Condition::Command, Redaction::None),
-    ("GET", "/configs", DEPLOYERS, Condition::None, Redaction::Payloads),
-    ("GET", "/configs/{id}", DEPLOYERS, Condition::None, Redaction::Payload),
-    ("DELETE", "/configs/{id}", DEPLOYERS, Condition::Command, Redaction::None),
-    ("POST", "/configs/create", DEPLOYERS, Condition::Command, Redaction::None),
-    ("GET", "/containers/{id}/json", DEPLOYERS, Condition::OwnTask, Redaction::None),
-    ("GET HEAD PUT", "/containers/{id}/archive", DEPLOYERS, Condition::OwnTask, Redaction::None),
-    ("POST", "/containers/{id}/attach", DEPLOYERS, Condition::OwnTask, Redaction::None),
-    ("POST", "/containers/{id}/exec", DEPLOYERS, Condition::OwnTask, Redaction::NewExec),
-    ("POST", "/containers/{id}/kill", DEPLOYERS, Condition::OwnTask, Redaction::None),
-    ("POST", "/containers/{id}/resize", DEPLOYERS, Condition::OwnTask, Redaction::None),
-    ("POST", "/containers/{id}/wait", DEPLOYERS, Condition::OwnTask, Redaction::None),
-    ("POST", "/skep/v1/containers/{id}/connect", DEPLOYERS, Condition::OwnTask, Redaction::None),
-    ("GET", "/exec/{id}/json", DEPLOYERS, Condition::OwnExec, Redaction::None),
-    ("POST", "/exec/{id}/resize", DEPLOYERS, Condition::OwnExec, Redaction::None),
-    ("POST", "/exec/{id}/start", DEPLOYERS, Condition::OwnExec, Redaction::None),
-    ("GET", "/distribution/{*rest}", DEPLOYERS, Condition::ImageDetails, Redaction::None),
-    ("GET", "/images/{*rest}", DEPLOYERS, Condition::ImageDetails, Redaction::None),
-    ("POST", "/images/create", DEPLOYERS, Condition::Pull, Redaction::None),
-    ("POST", "/images/load", DEPLOYERS, Condition::OwnImages, Redaction::None),
-    ("POST", "/build", DEPLOYERS, Condition::OwnImages, Redaction::None),
-    ("POST", "/skep/v1/build", DEPLOYERS, Condition::OwnImages, Redaction::None),
-    ("POST", "/skep/v1/build/agents", DEPLOYERS, Condition::None, Redaction::None),
-];
+impl RouteTable {
+    methods!(get: GET, head: HEAD, post: POST, put: PUT, delete: DELETE);
 
-fn find(method: &Method, route: &str, role: LimitedRole) -> Option<&'static Rule> {
-    RULES
-        .iter()
-        .find(|rule| rule.0.split(' ').any(|it| it == method.as_str()) && rule.1 == route && rule.2.contains(&role))
+    /// Adds a route for all methods, which only admins may use.
+    pub fn any<T: 'static>(
+        self,
+        route: &str,
+        handler: impl Handler<T, Arc<DaemonState>>,
+        permissions: &[Permission],
+    ) -> Self {
+        assert!(permissions.iter().all(|permission| permission.roles.is_empty()), "other roles need a method");
+        Self { router: self.router.route(route, axum::routing::any(handler)), ..self }
+    }
+
+    pub fn merge(mut self, other: Self) -> Self {
+        self.rules.extend(other.rules);
+        Self { router: self.router.merge(other.router), rules: self.rules }
+    }
+
+    pub(crate) fn permit(mut self, method: Method, route: &str, permissions: &[Permission]) -> Self {
+        let rule = |&permission| Rule { method: method.clone(), route: route.to_owned(), permission };
+        self.rules.extend(permissions.iter().map(rule));
+        self
+    }
+}
+
+fn find(state: &State, call: &Call, role: LimitedRole) -> Option<Permission> {
+    let mut rules =
+        state.rules.get()?.iter().filter(|rule| rule.method == call.head.method && rule.route == call.route);
+    rules.find(|rule| rule.permission.roles.contains(&role)).map(|rule| rule.permission)
 }
 
 /// Returns whether a call is one that any user may make, whatever its applications are.
-pub(super) fn is_for_viewers(call: &Call) -> bool {
-    find(&call.head.method, &call.route, LimitedRole::Viewer).is_some()
+pub(super) fn is_for_viewers(state: &State, call: &Call) -> bool {
+    find(state, call, LimitedRole::Viewer).is_some()
 }
 
 #[derive(Default, Deserialize)]
@@ -201,8 +182,8 @@ pub(super) async fn check(state: &State, client: LimitedClient<'_>, call: &Call)
         LimitedClient::User(user) if user.spec.role == Role::Deployer => LimitedRole::Deployer,
         LimitedClient::User(_) => LimitedRole::Viewer,
     };
-    let &(_, _, _, condition, redaction) =
-        find(&call.head.method, &call.route, role).ok_or_else(|| ApiError::forbidden(denied()))?;
+    let Permission { condition, redaction, .. } =
+        find(state, call, role).ok_or_else(|| ApiError::forbidden(denied()))?;
 
     let Query(query): Query<RestrictedQuery> = Query::from_uri(&call.head.uri)?;
     if is_on(&query.values) {

@@ -138,7 +138,9 @@ mod tests {
         let on_node = |subject, title: &str, services: &[&str]| Problem {
             node: "n2".into(),
             services: services.iter().map(|name| (*name).to_owned()).collect(),
-            ..Problem::new("no heartbeat").about(subject, ProblemKind::Other, title).with_remedy("Start it.")
+            ..Problem::new("no heartbeat")
+                .about(subject, ProblemKind::Other, title)
+                .with_remedy(skep_model::remedy::Remedy::say("Start it"))
         };
         let begun = vec![
             on_node(ProblemSubject::Node(NodeId::from_u128(2)), "node n2 is down <!channel>", &[]),

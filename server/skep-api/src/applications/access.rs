@@ -32,7 +32,12 @@ pub(crate) async fn list(state: State, caller: Caller) -> Result<Json<Vec<api::A
         }
     };
     Ok(Json(
-        tables.applications.iter().filter(|it| it.preview.is_none()).map(|application| describe(application)).collect(),
+        tables
+            .applications
+            .iter()
+            .filter(|it| it.preview().is_none())
+            .map(|application| describe(application))
+            .collect(),
     ))
 }
 

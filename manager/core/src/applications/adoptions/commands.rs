@@ -88,22 +88,23 @@ pub(crate) fn start(draft: &mut Draft<'_>, id: AdoptionId, request: &AdoptionReq
     Ok(Outcome::Created(id.to_string()))
 }
 
-/// Lets Docker run an application again. Does nothing if it is on its way there.
-pub(crate) fn undo(draft: &mut Draft<'_>, name: &str) -> Result<(), ControlError> {
+/// Lets Docker run an application again. Does nothing if it is on its way there. The outcome is the ID of the operation.
+pub(crate) fn undo(draft: &mut Draft<'_>, name: &str) -> Result<Outcome, ControlError> {
     let unknown = || ControlError::invalid(format!("{name} was not adopted from Docker: see 'skep adopt'"));
-    let adoption = Adoption::clone(draft.tables().adoptions.by_name(name).ok_or_else(unknown)?);
+    let mut adoption = Adoption::clone(draft.tables().adoptions.by_name(name).ok_or_else(unknown)?);
     match adoption.phase {
         AdoptionPhase::Copying | AdoptionPhase::Stopping | AdoptionPhase::Finishing | AdoptionPhase::Starting => {
-            go_back(draft, adoption, None)
+            go_back(draft, adoption.clone(), None)?;
         }
         AdoptionPhase::Adopted => {
             require_free_ports(draft.tables(), &adoption)?;
-            enter(draft, Adoption { error: None, is_undoing: true, ..adoption }, AdoptionPhase::Checking)
+            adoption.error = None;
+            adoption.is_undoing = true;
+            enter(draft, adoption.clone(), AdoptionPhase::Checking)?;
         }
-        AdoptionPhase::Checking | AdoptionPhase::Removing | AdoptionPhase::Returning | AdoptionPhase::Returned => {
-            Ok(())
-        }
+        AdoptionPhase::Checking | AdoptionPhase::Removing | AdoptionPhase::Returning | AdoptionPhase::Returned => {}
     }
+    Ok(Outcome::Created(crate::operations::adoption_id(&adoption).to_string()))
 }
 
 /// Fails if a service of another application has a port that Docker needs again.

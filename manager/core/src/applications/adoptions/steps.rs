@@ -6,13 +6,16 @@ use std::time::Duration;
 use skep_model::adoption::{AdoptionPhase as Phase, NodeStep, StepState};
 use skep_model::application::ReleaseState;
 use skep_model::managed_volume::{CopyState, TrashId, TrashReason};
+use skep_model::operation::OperationResult;
 use skep_model::units::Nanos;
 use skep_model::{Adoption, Application, NodeState, SecretBytes, TaskState, Timestamp, encoding, with_causes};
 use skep_tables::{Key, Tables, Transaction};
 
 use super::takeover::{self, AdoptionRequest};
 use crate::applications::{progress, removal};
+use crate::managed_volumes::derive_id;
 use crate::managed_volumes::edit;
+use crate::operations;
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
 use crate::plan::wakeup::NextWakeup;
@@ -44,7 +47,7 @@ pub fn plan(tables: &Tables, now: Timestamp) -> (Transaction, NextWakeup) {
             }
         }
     }
-    (draft.transaction(), wakeup)
+    (operations::transaction_of(&draft), wakeup)
 }
 
 fn advance(draft: &mut Draft<'_>, mut adoption: Adoption, wakeup: &mut NextWakeup) -> Result<(), ControlError> {
@@ -95,6 +98,15 @@ pub(super) fn enter(draft: &mut Draft<'_>, mut adoption: Adoption, phase: Phase)
     }
     if phase > Phase::Finishing {
         adoption.request = SecretBytes::default();
+    }
+    if phase.has_ended() {
+        let result = match &adoption.error {
+            Some(cause) => OperationResult::Failed(cause.clone()),
+            None if phase == Phase::Adopted || adoption.is_undoing => OperationResult::Succeeded,
+            // A user has asked for the way back before the adoption was complete.
+            None => OperationResult::Cancelled,
+        };
+        operations::end_in(draft, operations::adoption_id(&adoption), result)?;
     }
     draft.put(adoption)
 }
@@ -220,7 +232,8 @@ pub(super) fn go_back(draft: &mut Draft<'_>, adoption: Adoption, error: Option<S
         return enter(draft, adoption, next);
     }
     if draft.tables().applications.by_name(&name).is_some() {
-        draft.change(|tables, tx| removal::start(tables, tx, &name, BTreeSet::new()))?;
+        let new = derive_id(draft.tables(), format_args!("removal of {name}"));
+        draft.change(|tables, tx| removal::start(tables, tx, new, &name, BTreeSet::new()))?;
     }
     enter(draft, adoption, Phase::Removing)
 }

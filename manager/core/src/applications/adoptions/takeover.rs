@@ -135,6 +135,8 @@ pub(super) fn switch(draft: &mut Draft<'_>, copies: &[AdoptedCopy], trash: Trash
 
 /// Deploys the application. The deployment sees the earlier changes of `draft` as the state of the cluster.
 pub(super) fn deploy(draft: &mut Draft<'_>, deployment: &Deployment) -> Result<(), ControlError> {
+    // The adoption itself holds the claim on the application.
+    let deployment = &Deployment { force: true, ..deployment.clone() };
     draft.change(|tables, tx| {
         (*tx, _) = transaction_for(tables, Principal::Root, deployment, tx.at)?;
         Ok(())

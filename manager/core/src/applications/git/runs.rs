@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use skep_model::application::{ReleaseReason, ReleaseState};
 use skep_model::git::{CommitFacts, GitBranch, GitRun, GitRunId, GitRunState, short_commit};
+use skep_model::operation::OperationResult;
 use skep_model::units::describe_duration;
 use skep_model::{GitSource, Release, Timestamp};
 use skep_tables::Tables;
@@ -13,6 +14,8 @@ use super::target;
 use crate::access::ownership::has_preview;
 use crate::applications::previews;
 use crate::operations::{self, Admission};
+use crate::outcome::ControlError;
+use crate::plan::draft::Draft;
 use crate::queries::releases::{releases, services_of};
 
 /// The number of attempts after which an interrupted commit counts as failed.
@@ -67,27 +70,22 @@ pub fn waiting_reason(tables: &Tables, source: &GitSource, branch: &GitBranch) -
     if source.check.error.is_some() || source.check.at == Timestamp::NEVER {
         return Some("the repository cannot be read".to_owned());
     }
-    match target(tables, source, branch) {
-        None => previews::obstacle(tables, tables.applications.get(source.application)?),
-        Some(found) if found.rollout.is_some() => Some(format!("release {} is being deployed", found.current)),
-        Some(found)
-            if found.removal.is_some() || found.preview.as_ref().is_some_and(|preview| preview.is_removing()) =>
-        {
-            Some(format!("{} is being removed", found.name))
+    let Some(found) = target(tables, source, branch) else {
+        return previews::obstacle(tables, tables.applications.get(source.application)?);
+    };
+    // A user's deployment may replace some operations. A push waits for all of them.
+    match operations::admit(&operations::deployment_of(found), &operations::running(tables)) {
+        Admission::WaitFor(holder) | Admission::Preempt(holder) => {
+            return Some(format!("the {} is in progress", holder.title));
         }
-        Some(found) if previews::is_stopping(tables, found) => Some(format!("{} is being stopped", found.name)),
-        Some(found)
-            if let Admission::WaitFor(holder) =
-                operations::admit(&operations::deployment_of(found), &operations::running(tables)) =>
-        {
-            Some(format!("the {} is in progress", holder.title))
-        }
-        // A release would start it, perhaps in the middle of a recovery.
-        Some(found) if branch.preview.is_none() => services_of(tables, found)
-            .find(|service| service.stopped && !service.spec.mode.is_job())
-            .map(|service| format!("service {} is stopped", service.spec.name)),
-        Some(_) => None,
+        Admission::Start => {}
     }
+    if previews::is_stopping(tables, found) {
+        return Some(format!("{} is being stopped", found.name));
+    }
+    // A release would start a stopped service, perhaps in the middle of a recovery.
+    let stopped = services_of(tables, found).find(|service| service.stopped && !service.spec.mode.is_job());
+    stopped.filter(|_| branch.preview.is_none()).map(|service| format!("service {} is stopped", service.spec.name))
 }
 
 /// Returns the number of the last release of a branch's application, or 0.
@@ -165,6 +163,21 @@ pub(super) fn start(tables: &Tables, source: &mut GitSource, name: &str, id: Git
         facts: CommitFacts::default(),
     };
     source.branches.entry(name.to_owned()).and_modify(|branch| branch.run = Some(run));
+}
+
+/// Ends the operations of the runs that have a result in `after`, and had none in `before`.
+pub(super) fn end_operations(draft: &mut Draft<'_>, before: &GitSource, after: &GitSource) -> Result<(), ControlError> {
+    for (name, branch) in &after.branches {
+        let earlier = before.branches.get(name).and_then(|branch| branch.run.as_ref());
+        let Some(run) = branch.run.as_ref().filter(|run| Some(*run) != earlier) else { continue };
+        let result = match &run.state {
+            GitRunState::Succeeded(_) => OperationResult::Succeeded,
+            GitRunState::Failed(cause) | GitRunState::Interrupted(cause) => OperationResult::Failed(cause.clone()),
+            GitRunState::Running | GitRunState::Withdrawn => continue,
+        };
+        operations::end_in(draft, operations::id_from(run.id.to_bytes()), result)?;
+    }
+    Ok(())
 }
 
 /// Stores the result of the run `id`, unless that has been withdrawn.

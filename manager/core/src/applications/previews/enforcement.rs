@@ -18,7 +18,7 @@ use crate::queries::releases::{releases, services_of};
 /// Returns whether a preview was stopped, has not got its data, or only has releases that have not worked.
 #[must_use]
 pub fn has_failed(tables: &Tables, application: &Application) -> bool {
-    let Some(preview) = &application.preview else { return false };
+    let Some(preview) = application.preview() else { return false };
     let all = releases(tables, application);
     let is_over = !all.is_empty() && application.rollout.is_none();
     preview.stop_reason.is_some()
@@ -28,7 +28,7 @@ pub fn has_failed(tables: &Tables, application: &Application) -> bool {
 
 /// Returns whether a stopped preview still has services, or volumes that are to be deleted.
 pub(crate) fn is_stopping(tables: &Tables, application: &Application) -> bool {
-    let Some(preview) = application.preview.as_ref().filter(|preview| preview.stop_reason.is_some()) else {
+    let Some(preview) = application.preview().filter(|preview| preview.stop_reason.is_some()) else {
         return false;
     };
     let key = || Key::Owner(application.owner());
@@ -55,12 +55,11 @@ pub(super) fn step(draft: &mut Draft<'_>, application: &Application, preview: &P
             stopped.data = PreviewData::Failed(reason);
         }
         return draft.put(Application {
-            preview: Some(stopped),
             current: 0,
             rollout: None,
             probations: Vec::new(),
             images: Vec::new(),
-            ..application.clone()
+            ..application.with_preview(stopped)
         });
     }
 

@@ -12,8 +12,7 @@ use crate::plan::draft::Draft;
 
 /// Returns whether a deployment is for a preview that has to get its data first.
 pub(crate) fn wants_data(tables: &Tables, deployment: &Deployment) -> bool {
-    let preview =
-        tables.applications.by_name(&deployment.application).and_then(|application| application.preview.as_ref());
+    let preview = tables.applications.by_name(&deployment.application).and_then(|application| application.preview());
     preview.is_some_and(|preview| matches!(preview.data, PreviewData::Wanted(_)))
 }
 
@@ -39,9 +38,9 @@ pub(crate) fn deploy_after_data(
     // An admin may have changed the permission during the builds.
     let withdrawn =
         || ControlError::forbidden(format!("{name} may no longer get that data: see 'skep preview settings'"));
-    let preview = application.preview.as_mut().expect("`wants_data` has found it");
     let grant =
-        application.copy_of.and_then(|id| tables.applications.get(id)?.preview_settings.as_ref()?.data.as_ref());
+        application.original().and_then(|id| tables.applications.get(id)?.preview_settings.as_ref()?.data.as_ref());
+    let preview = application.preview_mut().expect("`wants_data` has found it");
     let grant = grant.filter(|grant| preview.data == PreviewData::Wanted(grant.source)).ok_or_else(withdrawn)?;
     let source = tables.applications.get(grant.source).ok_or_else(withdrawn)?;
 
@@ -67,7 +66,7 @@ pub(super) fn resume(draft: &mut Draft<'_>, application: &Application, preview: 
         next.stop_reason = deployed.err().map(|error| format!("its deployment was refused: {error}"));
     }
     let current = draft.tables().applications.get(application.id).expect("a deployment keeps its application");
-    draft.put(Application { preview: Some(next), ..Application::clone(current) })
+    draft.put(current.with_preview(next))
 }
 
 fn plan_deployment(

@@ -72,14 +72,14 @@ fn operation_without_progress_is_a_problem_and_then_ends() {
     assert!(
         operations::problems(&lab.world.tables, lab.world.now)[0]
             .cause
-            .starts_with("the move of data has not got further")
+            .starts_with("the move of data has made no progress")
     );
     lab.pass_in(day * 6, day);
     for _ in 0..2 {
         lab.world.write(crate::control::supervise_operations(&lab.world.tables, lab.world.now).0.actions);
     }
     lab.settle();
-    lab.check(&[2], "n2:Current", "it has not got further");
+    lab.check(&[2], "n2:Current", "it has made no progress");
 }
 
 #[test]

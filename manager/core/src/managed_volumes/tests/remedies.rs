@@ -17,7 +17,8 @@ impl Lab {
         let all = crate::problems::find(&self.world.tables, &BTreeSet::from([1]), self.world.now);
         let problem =
             all.iter().find(|it| it.key.subject == *subject).unwrap_or_else(|| panic!("no {subject:?} in {all:?}"));
-        format!("{problem}. {}", problem.remedy)
+        // The evidence may say what to do after the remedy.
+        format!("{problem}. {}. {}", problem.remedy.as_clause(), problem.evidence.join("; "))
     }
 
     /// Runs all commands in `text`, as the command line would.

@@ -281,7 +281,7 @@ fn preview_keeps_only_the_cleaned_volumes_of_its_copy() {
 
     // A deployer could leave secrets there for the next attempt to clean the data.
     let mut failed = skep_model::Application::clone(lab.world.tables.application(owner).unwrap());
-    failed.preview.as_mut().unwrap().data = skep_model::preview::PreviewData::Failed("no".into());
+    failed.preview_mut().unwrap().data = skep_model::preview::PreviewData::Failed("no".into());
     lab.world.write(vec![Action::Update(failed.into())]);
     assert!(!has_access(&lab));
 

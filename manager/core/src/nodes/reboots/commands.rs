@@ -4,13 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
 use skep_model::condition::ConditionKind;
-use skep_model::reboot::{NodeReboot, RebootOptions, RebootPhase};
+use skep_model::operation::Resource;
+use skep_model::reboot::{MaintenanceKind, NodeReboot, RebootOptions, RebootPhase};
 use skep_model::{Extensible, Node, NodeId, NodeState, OperationId, Service, Timestamp};
 use skep_tables::{Tables, Transaction};
 
 use super::{current, in_phase, series};
 use crate::nodes::quorum::Quorum;
-use crate::outcome::{ControlError, ControlErrorKind, Outcome};
+use crate::operations;
+use crate::outcome::{ControlError, Outcome};
 use crate::plan::draft::Draft;
 use crate::services::orchestrator::readiness;
 
@@ -41,19 +43,21 @@ pub(crate) fn execute(
         return Ok(Outcome::Created(batch.to_string()));
     }
 
-    let (ids, options, binaries) = match command {
-        RebootCommand::Start { nodes, options } => (nodes, options, BTreeMap::new()),
-        RebootCommand::Upgrade { binaries } => (binaries.keys().copied().collect(), RebootOptions::default(), binaries),
+    let wanted = match &command {
+        RebootCommand::Start { nodes, options } => reboots_of(nodes, options),
+        RebootCommand::Upgrade { binaries } => {
+            binaries.iter().map(|(&id, digest)| (id, MaintenanceKind::Upgrade { digest: digest.clone() })).collect()
+        }
     };
-    if let Some(running) = repeated_series(tables, &ids, &options, &binaries) {
+    if let Some(running) = repeated_series(tables, &wanted) {
         return Ok(Outcome::Created(running.to_string()));
     }
-    let nodes = if binaries.is_empty() {
-        check(tables, quorum, &ids, &options)?
-    } else {
-        check_upgrade(tables, quorum, &binaries)?
+
+    let nodes = match &command {
+        RebootCommand::Start { nodes, options } => check(tables, quorum, nodes, options)?,
+        RebootCommand::Upgrade { binaries } => check_upgrade(tables, quorum, binaries)?,
     };
-    start(tables, tx, batch, &nodes, &options, &binaries);
+    start(tables, tx, batch, &nodes, &wanted);
     Ok(Outcome::Created(batch.to_string()))
 }
 
@@ -70,29 +74,23 @@ pub(crate) fn cancel(draft: &mut Draft<'_>) -> Result<(), ControlError> {
     Ok(())
 }
 
+/// The work of a series, for each of its nodes.
+type Series = BTreeMap<NodeId, MaintenanceKind>;
+
+fn reboots_of(nodes: &[NodeId], options: &RebootOptions) -> Series {
+    nodes.iter().map(|&id| (id, MaintenanceKind::Reboot(options.clone()))).collect()
+}
+
 /// Returns the ID of the running series if a command only repeats it.
-fn repeated_series(
-    tables: &Tables,
-    ids: &[NodeId],
-    options: &RebootOptions,
-    binaries: &BTreeMap<NodeId, String>,
-) -> Option<OperationId> {
-    let (_, reboot) = current(tables).filter(|(_, reboot)| reboot.options == *options)?;
+fn repeated_series(tables: &Tables, wanted: &Series) -> Option<OperationId> {
+    let (_, reboot) = current(tables)?;
     let planned = series(tables).into_iter().filter(|(_, other)| other.phase != RebootPhase::Skipped);
-    let planned = BTreeMap::from_iter(planned.map(|(node, other)| (node.id, other.binary.as_ref())));
-    let wanted = BTreeMap::from_iter(ids.iter().map(|id| (*id, binaries.get(id))));
-    (planned == wanted).then_some(reboot.batch)
+    let planned: Series = planned.map(|(node, other)| (node.id, other.kind.clone())).collect();
+    (planned == *wanted).then_some(reboot.batch)
 }
 
 /// Replaces the last series with a new one.
-fn start(
-    tables: &Tables,
-    tx: &mut Transaction,
-    batch: OperationId,
-    nodes: &[&Node],
-    options: &RebootOptions,
-    binaries: &BTreeMap<NodeId, String>,
-) {
+fn start(tables: &Tables, tx: &mut Transaction, batch: OperationId, nodes: &[&Node], work: &Series) {
     for (node, _) in series(tables).into_iter().filter(|(old, _)| nodes.iter().all(|new| new.id != old.id)) {
         tx.update(Node { reboot: None, ..node.clone() });
     }
@@ -103,14 +101,13 @@ fn start(
         let reboot = NodeReboot {
             batch,
             position,
-            options: options.clone(),
+            kind: work[&node.id].clone(),
             broken: broken.clone(),
             phase: RebootPhase::Queued,
             since: tx.at,
             message: String::new(),
             boot: None,
             blocker: None,
-            binary: binaries.get(&node.id).cloned(),
             had_proxy_problem: node.description.conditions.contains_key(&ConditionKind::Proxy),
         };
         tx.update(Node { reboot: Some(Box::new(reboot)), ..node.clone() });
@@ -133,10 +130,10 @@ pub(super) fn check<'a>(
     ids: &[NodeId],
     options: &RebootOptions,
 ) -> Result<Vec<&'a Node>, ControlError> {
-    if repeated_series(tables, ids, options, &BTreeMap::new()).is_some() {
+    if repeated_series(tables, &reboots_of(ids, options)).is_some() {
         return Ok(ids.iter().filter_map(|&id| tables.nodes.get(id)).map(AsRef::as_ref).collect());
     }
-    require_no_series(tables)?;
+    operations::require_unclaimed(tables, Resource::Maintenance, "reboot")?;
     if ids.is_empty() || ids.len() > NODES_MAX || BTreeSet::from_iter(ids).len() < ids.len() {
         return Err(ControlError::invalid(format!("name from 1 to {NODES_MAX} nodes, each of them once")));
     }
@@ -163,25 +160,13 @@ pub(super) fn check<'a>(
     Ok(nodes)
 }
 
-/// Fails during a series, because each node can only be part of one.
-fn require_no_series(tables: &Tables) -> Result<(), ControlError> {
-    let Some((node, reboot)) = current(tables) else { return Ok(()) };
-    let id = skep_model::operation::short_id(reboot.batch);
-    let message = format!(
-        "the {} of node {} has not ended: wait with 'skep operation watch {id}', or run 'skep operation cancel {id}'",
-        reboot.noun(),
-        node.display_name()
-    );
-    Err(ControlError::new(ControlErrorKind::Conflict, message))
-}
-
 /// Returns the nodes of a new upgrade in their order, or the reason why it must not start.
 fn check_upgrade<'a>(
     tables: &'a Tables,
     quorum: &Quorum,
     binaries: &BTreeMap<NodeId, String>,
 ) -> Result<Vec<&'a Node>, ControlError> {
-    require_no_series(tables)?;
+    operations::require_unclaimed(tables, Resource::Maintenance, "upgrade")?;
     if binaries.len() > NODES_MAX {
         return Err(ControlError::invalid(format!(
             "an upgrade can have at most {NODES_MAX} nodes: run 'skep setup' on each host"

@@ -7,14 +7,14 @@ use std::time::Duration;
 use skep_model::certificate::HookState;
 use skep_model::condition::ConditionKind;
 use skep_model::dns::DnsControl;
-use skep_model::reboot::{NodeReboot, PREVIOUS, RebootPhase};
+use skep_model::reboot::{MaintenanceKind, NodeReboot, PREVIOUS, RebootPhase};
 use skep_model::units::describe_duration;
 use skep_model::volume_operation::Phase;
 use skep_model::{Node, NodeState, OperationId, Service, Task, TaskState, Timestamp, VolumeOperation};
 use skep_tables::{Tables, Transaction};
 
 use super::commands::{broken_services, missing_managers, obstacle};
-use super::{current, in_phase, series, with_reboot};
+use super::{current, enter, series, with_reboot};
 use crate::managed_volumes::{derive_id, evacuation};
 use crate::nodes::awaited;
 use crate::nodes::quorum::Quorum;
@@ -43,7 +43,7 @@ pub fn plan(tables: &Tables, quorum: &Quorum, now: Timestamp) -> Transaction {
     let mut tx = Transaction::new(now);
     let Some((node, reboot)) = current(tables) else { return tx };
     if series(tables).iter().any(|(_, other)| other.phase == RebootPhase::Failed) {
-        tx.update(in_phase(node, RebootPhase::Skipped, "an earlier node has failed".to_owned(), now));
+        enter(tables, &mut tx, node, RebootPhase::Skipped, "an earlier node has failed".to_owned());
         return tx;
     }
 
@@ -62,18 +62,18 @@ pub fn plan(tables: &Tables, quorum: &Quorum, now: Timestamp) -> Transaction {
     };
     match progress {
         Progress::Next(phase) => {
-            tx.update(in_phase(node, phase, String::new(), now));
+            enter(tables, &mut tx, node, phase, String::new());
             if reboot.phase == RebootPhase::Checking {
                 operations::take_claims(tables, &mut tx, &header);
             }
         }
-        Progress::Failed(reason) => tx.update(in_phase(node, RebootPhase::Failed, reason, now)),
+        Progress::Failed(reason) => enter(tables, &mut tx, node, RebootPhase::Failed, reason),
         Progress::Waiting(message) if is_late => {
             let mut reason = format!("gave up after {} of {message}", describe_duration(timeout));
             if reboot.is_upgrade() && reboot.is_restarting() {
                 reason += &format!(". If the new daemon does not start, run '{PREVIOUS} setup --force' on its host");
             }
-            tx.update(in_phase(node, RebootPhase::Failed, reason, now));
+            enter(tables, &mut tx, node, RebootPhase::Failed, reason);
         }
         Progress::Waiting(message) if message == reboot.message && blocker == reboot.blocker => {}
         Progress::Waiting(message) => tx.update(with_reboot(node, |reboot| {
@@ -85,10 +85,10 @@ pub fn plan(tables: &Tables, quorum: &Quorum, now: Timestamp) -> Transaction {
 }
 
 fn time_limit(reboot: &NodeReboot) -> Duration {
-    match reboot.options.timeout.duration() {
-        _ if reboot.is_upgrade() && reboot.phase > RebootPhase::Checking => UPGRADE_TIMEOUT,
-        Duration::ZERO => TIMEOUT_DEFAULT,
-        chosen => chosen,
+    match &reboot.kind {
+        MaintenanceKind::Upgrade { .. } if reboot.phase > RebootPhase::Checking => UPGRADE_TIMEOUT,
+        MaintenanceKind::Reboot(options) if options.timeout.0 > 0 => options.timeout.duration(),
+        MaintenanceKind::Upgrade { .. } | MaintenanceKind::Reboot(_) => TIMEOUT_DEFAULT,
     }
 }
 
@@ -133,13 +133,11 @@ impl Step<'_> {
     }
 
     fn await_turn(&self) -> Progress {
-        let next = if self.reboot.is_upgrade() {
+        let next = match &self.reboot.kind {
             // Containers and the proxy outlast the daemon, so nothing has to leave the node.
-            RebootPhase::Running
-        } else if self.reboot.options.move_volumes {
-            RebootPhase::MovingVolumes
-        } else {
-            RebootPhase::Emptying
+            MaintenanceKind::Upgrade { .. } => RebootPhase::Running,
+            MaintenanceKind::Reboot(options) if options.move_volumes => RebootPhase::MovingVolumes,
+            MaintenanceKind::Reboot(_) => RebootPhase::Emptying,
         };
         after(self.unready_cluster(), next)
     }
@@ -152,7 +150,8 @@ impl Step<'_> {
         {
             return Progress::Failed(reason);
         }
-        let next = if self.reboot.options.command.is_empty() { RebootPhase::Confirming } else { RebootPhase::Running };
+        let has_command = matches!(&self.reboot.kind, MaintenanceKind::Reboot(options) if !options.command.is_empty());
+        let next = if has_command { RebootPhase::Running } else { RebootPhase::Confirming };
         after(self.move_tasks(tx).or_else(|| self.remaining_visitors()), next)
     }
 
@@ -216,11 +215,10 @@ impl Step<'_> {
         if self.node.status.state != NodeState::Ready {
             return Some("waiting for the node, which is down".to_owned());
         }
-        let obstacle = if self.reboot.is_upgrade() {
+        let obstacle = match &self.reboot.kind {
             // One or two managers have no quorum while a daemon restarts. That takes seconds, and cannot be avoided.
-            missing_managers(self.quorum, self.node)
-        } else {
-            obstacle(self.tables, self.quorum, self.node, &self.reboot.options)
+            MaintenanceKind::Upgrade { .. } => missing_managers(self.quorum, self.node),
+            MaintenanceKind::Reboot(options) => obstacle(self.tables, self.quorum, self.node, options),
         };
         obstacle.map(|reason| format!("waiting, because {reason}")).or_else(|| self.unhealthy_service())
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use skep_model::backup::Location;
 use skep_model::condition::ConditionKind;
 use skep_model::managed_volume::{CopyState, VolumeCopy};
+use skep_model::remedy::Remedy;
 use skep_model::survival::{Consequence, Effect, Topic};
 use skep_model::units::describe_duration;
 use skep_model::{ManagedVolume, TaskState};
@@ -16,7 +17,7 @@ pub(super) fn consequences(loss: &Loss<'_>) -> Vec<Consequence> {
     let mut consequences = Vec::new();
     if let Some(path) = backup_directory(loss) {
         let text = format!("all backups would be lost, because they are in {path} on this node");
-        let remedy = "Keep them outside of the cluster: see 'skep backup init --help'.";
+        let remedy = Remedy::run("Keep them outside of the cluster", "skep backup init --replace TARGET");
         consequences.push(consequence(Topic::Data, "", Effect::Fails, text, remedy));
     }
     let catalog = Catalog::new(loss.before);
@@ -31,7 +32,7 @@ pub(super) fn consequences(loss: &Loss<'_>) -> Vec<Consequence> {
         let effect = if path.is_needed { Effect::Fails } else { Effect::Unknown };
         let text =
             format!("the files of {} in {} would be lost, unless other hosts have them", path.service, path.source);
-        let remedy = "Replace the bind mount with a volume, which gets backups.";
+        let remedy = Remedy::say("Replace the bind mount with a volume, which gets backups");
         consequences.push(consequence(Topic::Data, &path.source, effect, text, remedy));
     }
     consequences
@@ -47,7 +48,7 @@ fn backup_directory<'a>(loss: &Loss<'a>) -> Option<&'a str> {
 
 fn of_volume(loss: &Loss<'_>, volume: &ManagedVolume, services: &BTreeSet<String>) -> Consequence {
     let name = &volume.name;
-    let result = |effect, text: String, remedy: &str| consequence(Topic::Data, name, effect, text, remedy);
+    let result = |effect, text: String, remedy: Remedy| consequence(Topic::Data, name, effect, text, remedy);
     let copy = volume.current_on(loss.node.id);
     let size =
         copy.map(|copy| copy.size).filter(|size| !size.is_zero()).map(|size| format!(" ({size})")).unwrap_or_default();
@@ -67,11 +68,11 @@ fn of_volume(loss: &Loss<'_>, volume: &ManagedVolume, services: &BTreeSet<String
         let text = format!(
             "one replica's copy of {name}{size} would be lost: that loses nothing if the replicas share their data"
         );
-        return result(Effect::Unknown, text, "");
+        return result(Effect::Unknown, text, Remedy::default());
     }
     if let Some(failover) = failover_after_loss(&loss.after, name, loss.now).filter(|_| loss.keeps_quorum) {
         let text = format!("{name}{size} would lose the writes of up to {}", describe_duration(failover.loss));
-        return result(Effect::Degrades, text, "To lose nothing, let the service replicate its data.");
+        return result(Effect::Degrades, text, Remedy::say("To lose nothing, let the service replicate its data"));
     }
 
     let standby = volume.copies_in(CopyState::Standby).find(|standby| standby.node != loss.node.id);
@@ -80,8 +81,8 @@ fn of_volume(loss: &Loss<'_>, volume: &ManagedVolume, services: &BTreeSet<String
         node.is_some_and(|node| node.description.conditions.contains_key(&ConditionKind::DiskFull))
     };
     let remedy = match standby.filter(is_full) {
-        Some(copy) => format!("Free the disk of node {}, which has the standby copy.", copy.node_name),
-        None => "To lose less, give the volume x-standby, or let the service replicate its data.".to_owned(),
+        Some(copy) => Remedy::say(format!("Free the disk of node {}, which has the standby copy", copy.node_name)),
+        None => Remedy::say("To lose less, give the volume x-standby, or let the service replicate its data"),
     };
     let standby = standby.map(|copy| (copy.data_time, format!("'skep restore {name} --from standby'")));
     let backup = copy.and_then(|copy| {
@@ -93,18 +94,18 @@ fn of_volume(loss: &Loss<'_>, volume: &ManagedVolume, services: &BTreeSet<String
         Some((time, command)) => {
             let age = describe_duration(loss.now.since(time));
             let text = format!("{name}{size} would lose the writes of the last {age}, and wait for {command}");
-            result(Effect::Fails, text, &remedy)
+            result(Effect::Fails, text, remedy)
         }
         None => {
             let remedy = match target(loss.before) {
-                Some(_) if backup_directory(loss).is_some() => "Keep the backups outside of the cluster.".to_owned(),
-                Some(_) => format!("Run 'skep backup now {name}'."),
-                None => "Turn on backups with 'skep backup init'.".to_owned(),
+                Some(_) if backup_directory(loss).is_some() => Remedy::say("Keep the backups outside of the cluster"),
+                Some(_) => Remedy::run("Make a backup", format!("skep backup now {name}")),
+                None => Remedy::run("Turn on backups", "skep backup init TARGET"),
             };
             result(
                 Effect::Fails,
                 format!("all of {name}{size} would be lost: it has no backup or copy elsewhere"),
-                &remedy,
+                remedy,
             )
         }
     }

@@ -8,13 +8,14 @@ use skep_model::Node;
 use skep_model::certificate::HookState;
 use skep_model::dns::DnsControl;
 use skep_model::list::shortened;
+use skep_model::remedy::Remedy;
 use skep_model::survival::{Consequence, Effect, Topic};
 
 use super::{Loss, consequence};
 use crate::routes::{self, dns, floating_ip, public_addresses};
 
 /// What happens to a domain: the effect, the end of the sentence, and the remedy.
-type Outcome = (Effect, String, String);
+type Outcome = (Effect, String, Remedy);
 
 /// Returns one consequence for all domains with the same outcome.
 pub(super) fn consequences(loss: &Loss<'_>) -> Vec<Consequence> {
@@ -31,8 +32,8 @@ pub(super) fn consequences(loss: &Loss<'_>) -> Vec<Consequence> {
 
 fn outcome(loss: &Loss<'_>, host: &str) -> Outcome {
     let tables = loss.before;
-    let outcome = |effect, text: &str, remedy: &str| (effect, text.to_owned(), remedy.to_owned());
-    let unaffected = || outcome(Effect::Survives, "would not be affected", "");
+    let outcome = |effect, text: &str, remedy: Remedy| (effect, text.to_owned(), remedy);
+    let unaffected = || outcome(Effect::Survives, "would not be affected", Remedy::default());
     let proxies = routes::proxies(tables).filter_map(|proxy| tables.nodes.get(proxy.node));
     let (own, others): (Vec<_>, Vec<_>) = proxies.partition(|node| node.id == loss.node.id);
     let addresses = public_addresses::of_proxies(tables);
@@ -43,21 +44,22 @@ fn outcome(loss: &Loss<'_>, host: &str) -> Outcome {
         return unaffected();
     }
     if !others.iter().any(can_take_over) {
-        let remedy = "Add a node with a public address, or select more nodes with 'skep settings --route-constraint'.";
+        let remedy = Remedy::say("Add a node with a public address")
+            .or(Remedy::run("Select more nodes", "skep settings --route-constraint CONSTRAINT"));
         return outcome(Effect::Fails, "would be away, because no other node serves routes", remedy);
     }
     let Some(name) = dns::effective(tables, host).filter(|name| !name.addresses.is_empty()) else {
         return outcome(
             Effect::Unknown,
             "cannot be resolved by the leader, so Skep cannot tell",
-            "Check the DNS records.",
+            Remedy::say("Check the DNS records"),
         );
     };
     let no_quorum = || {
         outcome(
             Effect::Fails,
             "would keep leading to this node, because nothing changes without a quorum",
-            "Keep the quorum.",
+            Remedy::say("Keep the quorum"),
         )
     };
 
@@ -65,18 +67,22 @@ fn outcome(loss: &Loss<'_>, host: &str) -> Outcome {
         floating_ip::holder(tables).filter(|holder| name.addresses == BTreeSet::from([holder.address.into()]))
     {
         return match floating_ip::candidates(tables, loss.now).iter().any(|node| node.id != loss.node.id) {
-            _ if matches!(holder.hook, HookState::Failed(_)) => {
-                outcome(Effect::Fails, "would not follow the floating address, whose hook fails", "See 'skep why'.")
-            }
+            _ if matches!(holder.hook, HookState::Failed(_)) => outcome(
+                Effect::Fails,
+                "would not follow the floating address, whose hook fails",
+                Remedy::run("See the hook's error", "skep why"),
+            ),
             _ if holder.node != loss.node.id => unaffected(),
-            true if loss.keeps_quorum => {
-                outcome(Effect::Pauses, "would be away for up to 5 s, until another node has the floating address", "")
-            }
+            true if loss.keeps_quorum => outcome(
+                Effect::Pauses,
+                "would be away for up to 5 s, until another node has the floating address",
+                Remedy::default(),
+            ),
             true => no_quorum(),
             false => outcome(
                 Effect::Fails,
                 "would be away, because no other node can hold the floating address",
-                "Add a node in its LAN.",
+                Remedy::say("Add a node in its LAN"),
             ),
         };
     }
@@ -87,7 +93,7 @@ fn outcome(loss: &Loss<'_>, host: &str) -> Outcome {
             Some(address) => (
                 Effect::Unknown,
                 format!("would depend on {address}, which is no node's address"),
-                "If it is that of a node behind NAT, say so with 'skep node update --public-address'.".to_owned(),
+                Remedy::say("If it is that of a node behind NAT, say so with 'skep node update --public-address'"),
             ),
         };
     }
@@ -98,8 +104,8 @@ fn outcome(loss: &Loss<'_>, host: &str) -> Outcome {
                 "would send some visitors to this node for {} s after it is found to be down",
                 name.ttl_seconds
             );
-            (Effect::Pauses, text, String::new())
+            (Effect::Pauses, text, Remedy::default())
         }
-        _ => outcome(Effect::Fails, "would keep sending visitors to this node", &dns::remedy(tables, name)),
+        _ => outcome(Effect::Fails, "would keep sending visitors to this node", dns::remedy(tables, name)),
     }
 }

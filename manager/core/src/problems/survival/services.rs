@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use skep_model::cluster::OrchestrationConfig;
+use skep_model::remedy::Remedy;
 use skep_model::survival::{Consequence, Effect, Topic};
 use skep_model::task::Slot;
 use skep_model::units::describe_duration;
@@ -46,7 +47,7 @@ pub(super) fn consequences(loss: &Loss<'_>) -> Vec<Consequence> {
                 "{name} is exclusive, and would be killed after {} without a quorum",
                 describe_duration(LEASE_PERIOD)
             );
-            consequences.push(consequence(Topic::Service, name, Effect::Fails, text, "Keep the quorum."));
+            consequences.push(consequence(Topic::Service, name, Effect::Fails, text, Remedy::say("Keep the quorum")));
         } else if !own.is_empty() {
             let fates: Vec<Fate> = own.iter().map(|task| fate(loss, service, task)).collect();
             replaced += fates.iter().filter(|fate| matches!(fate, Fate::Replaced(_))).count();
@@ -60,12 +61,12 @@ pub(super) fn consequences(loss: &Loss<'_>) -> Vec<Consequence> {
 
     for (name, reason) in &unplaced {
         let text = format!("a task of {name} would not fit: {reason}");
-        let remedy = "Add a node, or lower the reservations or relax the constraints of the service.";
+        let remedy = Remedy::say("Add a node, or lower the reservations or relax the constraints of the service");
         consequences.push(consequence(Topic::Capacity, name, Effect::Degrades, text, remedy));
     }
     if unplaced.is_empty() && replaced > 0 {
         let text = "the tasks that can move would fit on the other nodes, going by their reservations".to_owned();
-        consequences.push(consequence(Topic::Capacity, "", Effect::Survives, text, ""));
+        consequences.push(consequence(Topic::Capacity, "", Effect::Survives, text, Remedy::default()));
     }
     consequences
 }
@@ -123,7 +124,7 @@ fn fate(loss: &Loss<'_>, service: &Service, task: &Task) -> Fate {
 /// Describes a service with the tasks `own` on the lost node, and the tasks `others` elsewhere.
 fn of_service(loss: &Loss<'_>, service: &Service, own: &[&Task], others: &[&Task], fates: &[Fate]) -> Consequence {
     let name = &service.spec.name;
-    let result = |effect, text: String, remedy: &str| consequence(Topic::Service, name, effect, text, remedy);
+    let result = |effect, text: String, remedy: Remedy| consequence(Topic::Service, name, effect, text, remedy);
     let is_back = |fate: &&Fate| matches!(fate, Fate::Replaced(_) | Fate::FailedOver(_));
     let returning = fates.iter().filter(is_back).count();
     let total = match service.spec.mode {
@@ -138,23 +139,27 @@ fn of_service(loss: &Loss<'_>, service: &Service, own: &[&Task], others: &[&Task
     let has_data = own.iter().flat_map(|task| mounts::names(task)).next().is_some();
     if has_data && total >= 3 && !others.is_empty() && left <= total / 2 {
         let text = format!("{name} would have {left} of {total} replicas, and stop if they need a majority");
-        return result(Effect::Fails, text, "Run all of its replicas, each on another node.");
+        return result(Effect::Fails, text, Remedy::say("Run all of its replicas, each on another node"));
     }
 
     if !others.is_empty() {
         let needs_standby = own.iter().any(|task| task.is_ready()) && !others.iter().any(|task| task.is_ready());
         return match (needs_standby, loss.keeps_quorum) {
-            (true, true) => {
-                result(Effect::Pauses, format!("{name} would pause until one of its standbys takes over"), "")
-            }
+            (true, true) => result(
+                Effect::Pauses,
+                format!("{name} would pause until one of its standbys takes over"),
+                Remedy::default(),
+            ),
             (true, false) => {
                 let text = format!("{name} would be away: without a quorum, its address cannot follow a standby");
-                result(Effect::Fails, text, "Keep the quorum.")
+                result(Effect::Fails, text, Remedy::say("Keep the quorum"))
             }
             (false, _) if returning == own.len() || matches!(fates, [Fate::Dropped]) => {
-                result(Effect::Survives, format!("{name} would keep serving from other nodes"), "")
+                result(Effect::Survives, format!("{name} would keep serving from other nodes"), Remedy::default())
             }
-            (false, _) => result(Effect::Degrades, format!("{name} would go on with {left} of {total} tasks"), ""),
+            (false, _) => {
+                result(Effect::Degrades, format!("{name} would go on with {left} of {total} tasks"), Remedy::default())
+            }
         };
     }
 
@@ -165,34 +170,38 @@ fn of_service(loss: &Loss<'_>, service: &Service, own: &[&Task], others: &[&Task
     let pause = describe_duration(DETECTION_TIME + delay);
     match fates.iter().find(is_back).or_else(|| fates.first()) {
         Some(Fate::Replaced(node)) => {
-            let remedy =
-                if service.spec.task_template.exclusive { "" } else { "Run two replicas, on different nodes." };
+            let remedy = if service.spec.task_template.exclusive {
+                Remedy::default()
+            } else {
+                Remedy::say("Run two replicas, on different nodes")
+            };
             result(Effect::Pauses, format!("{name} would be away for {pause}, and then start on {node}"), remedy)
         }
         Some(Fate::FailedOver(node)) => result(
             Effect::Pauses,
             format!("{name} would be away for {pause}, and then start with the standby copy on {node}"),
-            "",
+            Remedy::default(),
         ),
         Some(Fate::NeedsVolume(volume)) => result(
             Effect::Fails,
             format!("{name} would stay away, because it needs volume {volume}"),
-            "Let the service replicate its data, as in examples/postgresql-ha, or give the volume x-standby with a failover.",
+            Remedy::say("Let the service replicate its data, as in examples/postgresql-ha")
+                .or(Remedy::say("Give the volume x-standby with a failover")),
         ),
         Some(Fate::NeedsPath(source)) => result(
             Effect::Fails,
             format!("{name} would stay away, because it needs the bind mount {source}"),
-            "Replace the bind mount with a volume or a config.",
+            Remedy::say("Replace the bind mount with a volume or a config"),
         ),
         Some(Fate::NoQuorum) => result(
             Effect::Fails,
             format!("{name} would stay away, because no leader could replace it"),
-            "Keep the quorum.",
+            Remedy::say("Keep the quorum"),
         ),
         Some(Fate::NoRoom(_) | Fate::Dropped) | None => result(
             Effect::Fails,
             format!("{name} would stay away, because no other node can run it"),
-            "Add a node that can, or relax the service's constraints.",
+            Remedy::say("Add a node that can, or relax the service's constraints"),
         ),
     }
 }

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use skep_model::problem::{Problem, ProblemKey, ProblemKind, ProblemSubject};
+use skep_model::remedy::Remedy;
 use skep_model::volume_operation::Phase;
 use skep_model::{Object, ObjectKey, Service, TaskId, TaskState, Timestamp};
 use skep_tables::{Action, Key, Tables, Transaction};
@@ -72,7 +73,7 @@ impl Planner {
             if !Arc::ptr_eq(service, &plan.service) && plan.service.spec != service.spec {
                 return rollback_plan(&cluster, service, plan.service);
             }
-            let is_written = write_service(&mut transaction, service, &plan);
+            let is_written = write_service(tables, &mut transaction, service, &plan);
             let tasks = changes.len()..changes.len() + plan.changes.len();
             let is_unsettled = room.take_usage() || is_written;
             planned.push(PlannedService { service: plan.service, tasks, wakeup, is_unsettled });
@@ -303,7 +304,7 @@ fn describe_rollback(service: &Service, version: u64) -> Problem {
         key: ProblemKey::new(ProblemSubject::Service(service.id), ProblemKind::Rollback(version)),
         title: format!("the update of service {name} has failed, and was rolled back"),
         cause: "its new tasks did not work".to_owned(),
-        remedy: format!("Read the log with 'skep logs {name}'."),
+        remedy: Remedy::run("Read the log", format!("skep logs {name}")),
         services: vec![name.clone()],
         ..Problem::default()
     }
@@ -311,12 +312,13 @@ fn describe_rollback(service: &Service, version: u64) -> Problem {
 
 /// Writes a service if it has changed, and deletes a removed one once it has no tasks. Returns whether it
 /// has done either.
-fn write_service(transaction: &mut Transaction, before: &Arc<Service>, plan: &ServicePlan) -> bool {
+fn write_service(tables: &Tables, transaction: &mut Transaction, before: &Arc<Service>, plan: &ServicePlan) -> bool {
     let after = &plan.service;
     if after.removed && plan.changes.is_empty() {
         transaction.delete(ObjectKey::Service(after.id), after.meta.version);
     } else if !Arc::ptr_eq(before, after) {
         transaction.update(Object::Service(after.clone()));
+        crate::operations::end_update(tables, transaction, before, after);
     } else {
         return false;
     }

@@ -11,7 +11,9 @@ use std::time::Duration;
 use skep_model::container::MountKind;
 use skep_model::service::{UpdateOrder, UpdateState};
 use skep_model::task::RestartCondition;
-use skep_model::{Availability, Node, NodeId, Service, ServiceId, ServiceMode, Task, TaskId, TaskState, Timestamp};
+use skep_model::{
+    Availability, Node, NodeId, OperationId, Service, ServiceId, ServiceMode, Task, TaskId, TaskState, Timestamp,
+};
 use skep_scheduler::{ClusterView, Group, TaskRequirements, place};
 use skep_tables::{Key, Tables, Transaction};
 
@@ -19,7 +21,7 @@ use super::placement::group_of;
 use super::service_plan::{has_failed_move, is_dirty};
 use super::updater;
 use crate::managed_volumes::mounts::uses_local_volumes;
-use crate::outcome::{ControlError, Outcome};
+use crate::outcome::Outcome;
 use crate::plan::entry_limits::ACTIONS_PER_ENTRY_MAX;
 
 /// An automatic move that only evens out the load needs a clear difference: the new node must end up with at least a
@@ -43,9 +45,11 @@ pub fn moves(tables: &Tables) -> Vec<Move> {
 }
 
 /// Starts the moves of `skep rebalance`.
-pub(crate) fn start(tables: &Tables, tx: &mut Transaction) -> Result<Outcome, ControlError> {
-    write(tables, tx, moves(tables));
-    Ok(Outcome::Done)
+/// The outcome is `new`, the ID that stands for all of its updates, unless nothing moves.
+pub(crate) fn start(tables: &Tables, tx: &mut Transaction, new: u128) -> Outcome {
+    let parent = OperationId::from_u128(new);
+    start_updates(tables, tx, moves(tables), Some(parent));
+    if tx.is_empty() { Outcome::Done } else { Outcome::Created(parent.to_string()) }
 }
 
 /// Returns the time for which the nodes must be unchanged before automatic moves, if these are enabled.
@@ -148,6 +152,10 @@ pub fn describe<'a>(services: impl Iterator<Item = &'a Arc<Service>>) -> Option<
 
 /// Starts the updates that make the moves.
 pub(crate) fn write(tables: &Tables, tx: &mut Transaction, moves: Vec<Move>) {
+    start_updates(tables, tx, moves, None);
+}
+
+fn start_updates(tables: &Tables, tx: &mut Transaction, moves: Vec<Move>, parent: Option<OperationId>) {
     let mut by_service: BTreeMap<ServiceId, BTreeSet<TaskId>> = BTreeMap::new();
     for Move { task, .. } in moves {
         by_service.entry(task.service_id).or_default().insert(task.id);
@@ -155,6 +163,7 @@ pub(crate) fn write(tables: &Tables, tx: &mut Transaction, moves: Vec<Move>) {
     for (id, moving) in by_service {
         let Some(mut service) = tables.services.get(id).map(|service| Service::clone(service)) else { continue };
         updater::start(&mut service, tx.at, UpdateState::Updating, "moving tasks to other nodes");
+        service.update_status.iter_mut().for_each(|status| status.parent = parent);
         tx.update(Service { moving, ..service });
     }
 }

@@ -105,7 +105,16 @@ pub(super) fn postpone(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>, re
 pub(super) fn stop_waiting(service: &mut Service, now: Timestamp) {
     service.awaits_dependencies = false;
     if service.update_status.as_ref().is_some_and(|status| status.state == UpdateState::Updating) {
-        start_update(service, now);
+        in_same_operation(service, |service| start_update(service, now));
+    }
+}
+
+/// Calls `restart`, which gives a service a new update status, and lets the running operation go on with that.
+fn in_same_operation(service: &mut Service, restart: impl FnOnce(&mut Service)) {
+    let operation = service.update_status.as_ref().and_then(|status| status.operation);
+    restart(service);
+    if let Some(status) = &mut service.update_status {
+        status.operation = operation;
     }
 }
 
@@ -121,7 +130,9 @@ pub(crate) fn start_update(service: &mut Service, now: Timestamp) {
 
 /// Sets the status of a paused rollback to ROLLBACK_STARTED again.
 pub(crate) fn resume_rollback(service: &mut Service, now: Timestamp) {
+    let operation = Some(crate::operations::update_id(service, now));
     service.update_status = service.update_status.take().map(|paused| UpdateStatus {
+        operation,
         state: UpdateState::RollbackStarted,
         started_at: now,
         completed_at: None,
@@ -133,6 +144,8 @@ pub(crate) fn resume_rollback(service: &mut Service, now: Timestamp) {
 pub(super) fn start(service: &mut Service, now: Timestamp, state: UpdateState, message: &str) {
     service.moving.clear();
     service.update_status = Some(UpdateStatus {
+        operation: Some(crate::operations::update_id(service, now)),
+        parent: None,
         state,
         started_at: now,
         completed_at: None,
@@ -169,7 +182,8 @@ fn handle_failure(
             match check_automatic_rollback(cluster, &plan.service, &restored) {
                 Ok(()) => {
                     let service = Arc::make_mut(&mut plan.service);
-                    roll_back(service, restored, cluster.now, &format!("update rolled back: {reason}"));
+                    let message = format!("update rolled back: {reason}");
+                    in_same_operation(service, |service| roll_back(service, restored, cluster.now, &message));
                     service.update_status.iter_mut().for_each(|status| status.is_automatic_rollback = true);
                 }
                 Err(error) => {
@@ -216,6 +230,8 @@ fn set_status_with(
 ) {
     let before = plan.service.update_status.as_ref();
     let status = Some(UpdateStatus {
+        operation: before.and_then(|status| status.operation),
+        parent: before.and_then(|status| status.parent),
         state,
         started_at: before.map_or(cluster.now, |status| status.started_at),
         completed_at: (!state.is_in_progress()).then_some(cluster.now),

@@ -152,6 +152,8 @@ impl World {
             service.awaits_dependencies = !spec.depends_on.is_empty();
             service.previous_spec = Some(std::mem::replace(&mut service.spec, spec));
             service.update_status = Some(skep_model::service::UpdateStatus {
+                operation: None,
+                parent: None,
                 state: UpdateState::Updating,
                 started_at: now,
                 completed_at: None,
