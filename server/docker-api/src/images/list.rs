@@ -194,6 +194,7 @@ mod tests {
             serde_json::from_value(json!({
                 "id": digest(id), "tags": tags, "digests": digests, "config": {}, "layers": [], "size_bytes": 1,
                 "architecture": architecture, "os": "linux", "created": "2026-01-01T00:00:00Z",
+                "tagged_at": "2026-01-01T00:00:00Z",
             }))
             .unwrap()
         };
