@@ -15,13 +15,21 @@ use crate::volumes::{self, Volumes};
 /// here, and reports the first that applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FilterFailure {
+    /// The node accepts no new tasks, for example because it is down, paused or drained.
     NotReady,
+    /// The node has too little unreserved CPU, memory or generic resources.
     Resources,
+    /// The node does not satisfy a placement constraint.
     Constraints,
+    /// The task is for another operating system or CPU architecture.
     Platform,
+    /// The node lacks a CDI device, such as a GPU.
     Devices,
+    /// Another task on the node publishes the same host-mode port.
     HostPort,
+    /// A cluster volume of the task cannot be used on the node.
     Volumes,
+    /// The node already runs as many tasks of the service as the spec allows.
     MaxReplicas,
 }
 
@@ -59,10 +67,12 @@ pub(crate) fn explain(rejections: impl Iterator<Item = FilterFailure>) -> String
 /// The conditions that a node must meet to run the tasks of one group. They are parsed once from
 /// the task spec, and then checked for each node.
 pub(crate) struct Filters<'a> {
-    constraints: Vec<Constraint>,
+    /// `None` if a constraint cannot be parsed, which excludes all nodes. The leader refuses such a spec.
+    constraints: Option<Vec<Constraint>>,
     reserved: Resources,
-    /// The CDI names that each task asks for.
+    /// The devices that each task asks for, by their CDI names, such as `nvidia.com/gpu=all`.
     pub(crate) devices: Vec<&'a str>,
+    /// Maximum number of tasks of the service per node. Zero: unlimited.
     max_replicas: u64,
     /// The cluster volumes to choose from. `None` if the tasks use no cluster volumes.
     volumes: Option<&'a Volumes>,
@@ -73,13 +83,11 @@ impl<'a> Filters<'a> {
     pub(crate) fn new(volumes: &'a Volumes, group: &'a Group) -> Self {
         let spec: &'a TaskSpec = &group.requirements.spec;
         Self {
-            // Constraints are validated when a service is created. A constraint that cannot be
-            // parsed excludes all nodes.
-            constraints: spec.placement.constraints.iter().filter_map(|text| text.parse().ok()).collect(),
+            constraints: spec.placement.constraints.iter().map(|text| text.parse().ok()).collect(),
             reserved: spec.resources.reserved(),
             devices: spec.container.cdi_names(),
             max_replicas: spec.placement.max_replicas,
-            volumes: volumes::mounts(spec).next().map(|_| volumes),
+            volumes: volumes::has_mounts(spec).then_some(volumes),
             group,
         }
     }
@@ -90,18 +98,11 @@ impl<'a> Filters<'a> {
         if !node.node.accepts_tasks() {
             return Some(FilterFailure::NotReady);
         }
-        self.rejection_if_ready(node, count)
-    }
-
-    /// Like [`rejection`](Self::rejection), but does not check whether the node accepts new tasks.
-    pub(crate) fn rejection_if_ready(&self, node: &NodeView, count: u64) -> Option<FilterFailure> {
         let spec = &self.group.requirements.spec;
         if !node.fits(&self.reserved) {
             return Some(FilterFailure::Resources);
         }
-        if self.constraints.len() != spec.placement.constraints.len()
-            || !self.constraints.iter().all(|constraint| constraint.is_satisfied_by(&node.node))
-        {
+        if !self.satisfies_constraints(node) {
             return Some(FilterFailure::Constraints);
         }
         let platforms = spec.placement.allowed_platforms();
@@ -118,6 +119,19 @@ impl<'a> Filters<'a> {
         if self.volumes.is_some_and(|volumes| volumes.choose(&node.node, spec).is_none()) {
             return Some(FilterFailure::Volumes);
         }
-        (self.max_replicas != 0 && count >= self.max_replicas).then_some(FilterFailure::MaxReplicas)
+        if self.reaches_max_replicas(count) {
+            return Some(FilterFailure::MaxReplicas);
+        }
+        None
+    }
+
+    fn satisfies_constraints(&self, node: &NodeView) -> bool {
+        let Some(constraints) = &self.constraints else { return false };
+        constraints.iter().all(|constraint| constraint.is_satisfied_by(&node.node))
+    }
+
+    /// Returns whether a node with `count` tasks of the service must not get another one.
+    pub(crate) fn reaches_max_replicas(&self, count: u64) -> bool {
+        self.max_replicas != 0 && count >= self.max_replicas
     }
 }

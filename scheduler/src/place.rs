@@ -1,12 +1,11 @@
 //! Chooses the nodes for groups of tasks.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::BTreeMap;
 
 use skep_model::task::VolumeAttachment;
 use skep_model::{NodeId, TaskId};
 
-use crate::candidate::{Candidate, Rank};
+use crate::candidate::{Candidate, Candidates};
 use crate::filter::{Filters, explain};
 use crate::group::Group;
 use crate::spread::SpreadTree;
@@ -33,7 +32,7 @@ pub struct UnplacedTasks {
 pub fn place(view: &mut ClusterView, groups: &[Group]) -> Plan {
     let mut plan = Plan::default();
     for group in groups {
-        if volumes::mounts(&group.requirements.spec).next().is_none() {
+        if !volumes::has_mounts(&group.requirements.spec) {
             place_group(view, group, &mut plan);
             continue;
         }
@@ -46,25 +45,31 @@ pub fn place(view: &mut ClusterView, groups: &[Group]) -> Plan {
     plan
 }
 
+/// Chooses the nodes for one group, and records the result in `plan` and `view`.
 fn place_group(view: &mut ClusterView, group: &Group, plan: &mut Plan) {
     let spec = &group.requirements.spec;
     let chosen = choose(view, group);
-    let placed = chosen.len();
-    let mut counts: BTreeMap<NodeIndex, u32> = BTreeMap::new();
-    for (&task, index) in group.tasks.iter().zip(chosen) {
+    let (placed, unplaced) = group.tasks.split_at(chosen.len());
+
+    let mut new_tasks: BTreeMap<NodeIndex, u32> = BTreeMap::new();
+    for (&task, index) in placed.iter().zip(chosen) {
         let node = view.node(index).node.id;
         plan.placements.push((task, node));
-        *counts.entry(index).or_default() += 1;
-        if let Some(attachments) = view.choose_volumes(node, spec).filter(|attachments| !attachments.is_empty()) {
+        *new_tasks.entry(index).or_default() += 1;
+        if let Some(attachments) = view.choose_volumes(node, spec)
+            && !attachments.is_empty()
+        {
             view.reserve_volumes(node, spec, &attachments);
             plan.volumes.insert(task, attachments);
         }
     }
-    for (index, count) in counts {
+
+    // Update the view first, so that the explanation counts what the placed tasks have reserved.
+    for (index, count) in new_tasks {
         view.add_tasks(index, &group.requirements, count);
     }
-    if placed < group.tasks.len() {
-        plan.unplaced.push(UnplacedTasks { tasks: group.tasks[placed..].to_vec(), reason: refusal(view, group) });
+    if !unplaced.is_empty() {
+        plan.unplaced.push(UnplacedTasks { tasks: unplaced.to_vec(), reason: explain_no_node(view, group) });
     }
 }
 
@@ -79,7 +84,8 @@ fn choose(view: &ClusterView, group: &Group) -> Vec<NodeIndex> {
     }
 }
 
-fn refusal(view: &ClusterView, group: &Group) -> String {
+/// Returns the message that says why no node can run another task of `group`.
+fn explain_no_node(view: &ClusterView, group: &Group) -> String {
     let filters = Filters::new(&view.volumes, group);
     let counts = view.service_tasks(group.requirements.service);
     let reason = explain(view.by_load().filter_map(|index| {
@@ -98,17 +104,22 @@ fn with_volumes(view: &ClusterView, group: &Group, reason: String) -> String {
     }
 }
 
-/// Checks whether `node` can run one task of `group`, and returns the reason if it cannot. Used for
-/// tasks whose node is already decided, such as those of a global service.
+/// Checks whether `node` can run one task of `group`. This is for tasks whose node is already decided, such as those of
+/// a global service.
+///
+/// # Errors
+///
+/// Returns the message for the task's status if the node has left the cluster or fails a filter, such as "no suitable
+/// node (insufficient resources on 1 node)". [`FilterFailure`](crate::FilterFailure) lists the filters.
 pub fn check_node(view: &ClusterView, node: NodeId, group: &Group) -> Result<(), String> {
     let filters = Filters::new(&view.volumes, group);
-    match view.find(node) {
-        None => Err("no suitable node (the task's node left the cluster)".to_owned()),
-        Some(index) => {
-            let replicas = view.replicas_on(index, group.requirements.service);
-            let rejection = filters.rejection(view.node(index), u64::from(replicas));
-            rejection.map_or(Ok(()), |rejection| Err(with_volumes(view, group, explain(std::iter::once(rejection)))))
-        }
+    let Some(index) = view.find(node) else {
+        return Err("no suitable node (the task's node left the cluster)".to_owned());
+    };
+    let replicas = view.replicas_on(index, group.requirements.service);
+    match filters.rejection(view.node(index), u64::from(replicas)) {
+        None => Ok(()),
+        Some(rejection) => Err(with_volumes(view, group, explain(std::iter::once(rejection)))),
     }
 }
 
@@ -120,64 +131,57 @@ struct GroupPlacement<'a> {
     view: &'a ClusterView,
     group: &'a Group,
     filters: &'a Filters<'a>,
-    candidates: BTreeMap<NodeIndex, Candidate<'a>>,
-    heap: BinaryHeap<Reverse<Rank>>,
+    candidates: Candidates<'a>,
+    /// The node of each task that has been placed so far.
     chosen: Vec<NodeIndex>,
 }
 
 impl<'a> GroupPlacement<'a> {
     fn new(view: &'a ClusterView, group: &'a Group, filters: &'a Filters<'a>) -> Self {
-        Self { view, group, filters, candidates: BTreeMap::new(), heap: BinaryHeap::new(), chosen: Vec::new() }
+        Self { view, group, filters, candidates: Candidates::default(), chosen: Vec::new() }
     }
 
     fn run(mut self) -> Vec<NodeIndex> {
-        let counts = self.view.service_tasks(self.group.requirements.service);
-        for (&index, &count) in &counts {
-            self.add_candidate(index, count);
+        // Nodes that already run the service only compete for the tasks that remain at the end.
+        let service_tasks = self.view.service_tasks(self.group.requirements.service);
+        for (&index, &count) in &service_tasks {
+            self.candidates.insert(index, Candidate::new(self.view.node(index), self.filters, self.group, count));
         }
+
+        // Give one task to each other node. In a large cluster, this ends long before the last node.
         for index in self.view.by_load() {
-            if self.chosen.len() == self.group.tasks.len() {
+            if self.is_complete() {
                 break;
             }
-            if !counts.contains_key(&index) {
+            if !service_tasks.contains_key(&index) {
                 self.try_unused_node(index);
             }
         }
-        while self.chosen.len() < self.group.tasks.len() {
-            let Some(Reverse(rank)) = self.heap.pop() else { break };
-            let Some(candidate) = self.candidates.get_mut(&rank.index) else { continue };
-            if candidate.rejection().is_some() {
-                continue;
-            }
-            candidate.add_task();
-            self.chosen.push(rank.index);
-            self.heap.push(Reverse(candidate.rank(rank.index)));
+
+        // Give each remaining task to the node with the lowest rank.
+        while !self.is_complete() {
+            let Some(index) = self.candidates.place_task() else { break };
+            self.chosen.push(index);
         }
         self.chosen
     }
 
+    fn is_complete(&self) -> bool {
+        self.chosen.len() == self.group.tasks.len()
+    }
+
     /// Adds a node that runs no task of the service to the candidates, if it can run one.
     ///
-    /// Also assigns one task to the node at once, unless a node with more tasks may be better: the caller
-    /// listed this one in [`Group::avoided`], tasks of the service keep failing on it, it runs the same image, or its
-    /// devices are in use.
+    /// Also assigns one task to the node at once, unless a node with more load may have a lower rank.
     fn try_unused_node(&mut self, index: NodeIndex) {
         let mut candidate = Candidate::new(self.view.node(index), self.filters, self.group, 0);
         if candidate.rejection().is_some() {
             return;
         }
-        let rank = candidate.rank(index);
-        if !rank.failing && !rank.avoided && rank.image_tasks == 0 && rank.device_users == 0 {
+        if candidate.rank(index).depends_only_on_load() {
             candidate.add_task();
             self.chosen.push(index);
         }
-        self.heap.push(Reverse(candidate.rank(index)));
-        self.candidates.insert(index, candidate);
-    }
-
-    fn add_candidate(&mut self, index: NodeIndex, count: u32) {
-        let candidate = Candidate::new(self.view.node(index), self.filters, self.group, count);
-        self.heap.push(Reverse(candidate.rank(index)));
         self.candidates.insert(index, candidate);
     }
 }

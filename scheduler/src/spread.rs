@@ -2,10 +2,9 @@
 //! With several preferences, tasks are spread by the first label (such as the data center), and
 //! then within each of its values by the second label (such as the rack).
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::BTreeMap;
 
-use crate::candidate::{Candidate, Rank};
+use crate::candidate::{Candidate, Candidates};
 use crate::filter::Filters;
 use crate::group::Group;
 use crate::view::{ClusterView, NodeIndex, NodeView};
@@ -28,14 +27,15 @@ struct Branch<'a> {
 enum Children<'a> {
     /// One branch for each value of the label that the next placement preference names.
     Values(BTreeMap<&'a str, Branch<'a>>),
-    /// The nodes that may get a task. `heap` yields the best one first.
-    Nodes { heap: BinaryHeap<Reverse<Rank>>, candidates: BTreeMap<NodeIndex, Candidate<'a>> },
+    /// The nodes that may get a task.
+    Nodes(Candidates<'a>),
 }
 
 impl<'a> SpreadTree<'a> {
     pub(crate) fn new(view: &'a ClusterView, group: &'a Group, filters: &'a Filters<'a>) -> Self {
+        let preferences = &group.requirements.spec.placement.preferences;
         let levels: Vec<&str> =
-            group.requirements.spec.placement.preferences.iter().map(|p| p.spread.spread_descriptor.as_str()).collect();
+            preferences.iter().map(|preference| preference.spread.spread_descriptor.as_str()).collect();
         let mut root = Branch::new(&levels);
         let counts = view.service_tasks(group.requirements.service);
         for index in view.by_load() {
@@ -46,6 +46,7 @@ impl<'a> SpreadTree<'a> {
         Self { group, root }
     }
 
+    /// Returns one node per task of the group. The list is shorter if the nodes cannot take all tasks.
     pub(crate) fn run(mut self) -> Vec<NodeIndex> {
         self.group.tasks.iter().map_while(|_| self.root.place_task()).collect()
     }
@@ -53,14 +54,12 @@ impl<'a> SpreadTree<'a> {
 
 impl<'a> Branch<'a> {
     fn new(levels: &[&str]) -> Self {
-        let children = if levels.is_empty() {
-            Children::Nodes { heap: BinaryHeap::new(), candidates: BTreeMap::new() }
-        } else {
-            Children::Values(BTreeMap::new())
-        };
+        let children =
+            if levels.is_empty() { Children::Nodes(Candidates::default()) } else { Children::Values(BTreeMap::new()) };
         Self { tasks: 0, children }
     }
 
+    /// Adds a node that runs `count` tasks of the service. `levels` names the labels that divide this branch further.
     fn insert(&mut self, levels: &[&str], index: NodeIndex, node: &'a NodeView, candidate: Candidate<'a>, count: u32) {
         self.tasks += u64::from(count);
         match (&mut self.children, levels) {
@@ -68,11 +67,10 @@ impl<'a> Branch<'a> {
                 .entry(label_value(node, level))
                 .or_insert_with(|| Branch::new(below))
                 .insert(below, index, node, candidate, count),
-            (Children::Nodes { heap, candidates }, _) => {
+            (Children::Nodes(candidates), _) => {
                 // Skip a node that cannot run another task. Its existing tasks were still added to
                 // `self.tasks` above, because they matter for spreading tasks evenly.
                 if candidate.rejection().is_none() {
-                    heap.push(Reverse(candidate.rank(index)));
                     candidates.insert(index, candidate);
                 }
             }
@@ -89,15 +87,7 @@ impl<'a> Branch<'a> {
                 order.sort_by_key(|branch| branch.tasks);
                 order.into_iter().find_map(Branch::place_task)?
             }
-            Children::Nodes { heap, candidates } => loop {
-                let Reverse(rank) = heap.pop()?;
-                let Some(node) = candidates.get_mut(&rank.index) else { continue };
-                if node.rejection().is_none() {
-                    node.add_task();
-                    heap.push(Reverse(node.rank(rank.index)));
-                    break rank.index;
-                }
-            },
+            Children::Nodes(candidates) => candidates.place_task()?,
         };
         self.tasks += 1;
         Some(index)
@@ -107,12 +97,12 @@ impl<'a> Branch<'a> {
 /// Returns the node's value of the label that `descriptor` names, such as `node.labels.rack`.
 /// Returns "" if the node lacks the label, so all such nodes form one group, as in Docker Swarm.
 fn label_value<'a>(node: &'a NodeView, descriptor: &str) -> &'a str {
-    let spec = &node.node.spec.labels;
-    let engine = &node.node.description.engine.labels;
-    let value = match (descriptor.strip_prefix("node.labels."), descriptor.strip_prefix("engine.labels.")) {
-        (Some(label), _) => spec.get(label),
-        (None, Some(label)) => engine.get(label),
-        (None, None) => None,
+    let value = if let Some(label) = descriptor.strip_prefix("node.labels.") {
+        node.node.spec.labels.get(label)
+    } else if let Some(label) = descriptor.strip_prefix("engine.labels.") {
+        node.node.description.engine.labels.get(label)
+    } else {
+        None
     };
     value.map_or("", String::as_str)
 }

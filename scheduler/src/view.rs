@@ -16,9 +16,14 @@ use crate::volumes::Volumes;
 /// instead of the node ID because it takes less memory.
 pub(crate) type NodeIndex = u32;
 
-/// A port published on a node: protocol, port number and host address. The address 0.0.0.0 stands
-/// for all addresses of the node.
-type HostPort = (Protocol, u16, Ipv4Addr);
+/// A port that a task publishes on its node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct HostPort {
+    protocol: Protocol,
+    number: u16,
+    /// 0.0.0.0 stands for all addresses of the node.
+    address: Ipv4Addr,
+}
 
 /// A node with the resources and ports that its tasks use.
 #[derive(Clone, Debug)]
@@ -28,13 +33,15 @@ pub(crate) struct NodeView {
     pub(crate) reserved: Resources,
     /// Reserved amount of each kind of generic resource.
     generic: BTreeMap<String, i64>,
-    /// The named generic resources that tasks have or reserve.
+    /// The named generic resources that tasks have or reserve, such as `gpu=UUID1`, with the number of their users.
     names: BTreeMap<GenericResource, i64>,
-    /// The number of requests for each CDI name.
+    /// The number of requests for each device, by its CDI name, such as `nvidia.com/gpu=0`.
     device_requests: BTreeMap<String, i64>,
+    /// The number of tasks of all services: the node's load.
     pub(crate) tasks: u32,
     /// The number of tasks of each application and image.
     pub(crate) app_images: BTreeMap<AppImage, i64>,
+    /// The number of tasks that publish each port.
     host_ports: BTreeMap<HostPort, i64>,
     /// Services whose tasks keep failing on this node. Their tasks go to other nodes if possible.
     pub(crate) failing: BTreeSet<ServiceId>,
@@ -44,33 +51,55 @@ impl NodeView {
     /// Returns whether the node has enough unreserved resources for `wanted`.
     pub(crate) fn fits(&self, wanted: &Resources) -> bool {
         let total = &self.node.description.resources;
-        let is_free = |resource: &GenericResource| {
-            let kind = resource.kind();
-            let reserved = self.generic.get(kind).copied().unwrap_or(0);
-            reserved + count_of(&wanted.generic, kind) <= count_of(&total.generic, kind)
-                && (!resource.is_named() || (total.generic.contains(resource) && !self.names.contains_key(resource)))
-        };
-        let has = |wanted: i64, reserved: i64, total: i64| wanted == 0 || reserved + wanted <= total;
-        has(wanted.nano_cpus.0, self.reserved.nano_cpus.0, total.nano_cpus.0)
-            && has(wanted.memory_bytes.0, self.reserved.memory_bytes.0, total.memory_bytes.0)
-            && wanted.generic.iter().all(is_free)
+        // A task that reserves nothing also fits on a node that is overcommitted.
+        let has_room = |wanted: i64, reserved: i64, total: i64| wanted == 0 || reserved + wanted <= total;
+        has_room(wanted.nano_cpus.0, self.reserved.nano_cpus.0, total.nano_cpus.0)
+            && has_room(wanted.memory_bytes.0, self.reserved.memory_bytes.0, total.memory_bytes.0)
+            && wanted.generic.iter().all(|resource| self.has_generic(resource, &wanted.generic))
     }
 
-    /// Returns the number of tasks on the least used device of the kind that `wanted` names first. `new_tasks` further tasks
-    /// have asked for `wanted` on this node.
+    /// Returns whether `resource` is free. `all_wanted` contains it, and may ask for more of the same kind.
+    fn has_generic(&self, resource: &GenericResource, all_wanted: &[GenericResource]) -> bool {
+        let offered = &self.node.description.resources.generic;
+        let kind = resource.kind();
+        let reserved = self.generic.get(kind).copied().unwrap_or(0);
+        if reserved + count_of(all_wanted, kind) > count_of(offered, kind) {
+            return false;
+        }
+        if resource.is_named() {
+            // No other resource of the same kind can replace it.
+            return offered.contains(resource) && !self.names.contains_key(resource);
+        }
+        true
+    }
+
+    /// Returns with how many tasks the next task would share a device: the number of requests per device, rounded down.
+    ///
+    /// `wanted` lists the devices of one task, and only the kind of the first counts, such as `nvidia.com/gpu`.
+    /// `new_tasks` is the number of such tasks that were placed here, but are not in this view yet.
     pub(crate) fn device_users(&self, wanted: &[&str], new_tasks: u32) -> i64 {
-        let Some(kind) = wanted.first().map(|name| device::kind(name)) else { return 0 };
-        let devices = i64::try_from(device::of_kind(&self.node.description.devices, kind).len().max(1)).unwrap_or(1);
+        let Some(first) = wanted.first() else { return 0 };
+        let kind = device::kind(first);
+        let devices = device::of_kind(&self.node.description.devices, kind).len().max(1);
+        let devices = i64::try_from(devices).unwrap_or(1);
 
         let earlier = self.device_requests.iter().map(|(name, &count)| (name.as_str(), count));
-        let requests = earlier.chain(wanted.iter().map(|&name| (name, i64::from(new_tasks))));
-        let requests = requests.filter(|(name, _)| device::kind(name) == kind);
-        requests.map(|(name, count)| if device::is_all(name) { count * devices } else { count }).sum::<i64>() / devices
+        let new = wanted.iter().map(|&name| (name, i64::from(new_tasks)));
+        let mut requests = 0;
+        for (name, count) in earlier.chain(new) {
+            if device::kind(name) == kind {
+                // A request for `all` uses each device of the kind.
+                requests += if device::is_all(name) { count * devices } else { count };
+            }
+        }
+        requests / devices
     }
 
     /// Reserves the resources and ports of `times` identical tasks, or releases them if `times` is negative.
     fn reserve(&mut self, requirements: &TaskRequirements, times: i64) {
-        fixed_ports(&requirements.ports).for_each(|port| count(&mut self.host_ports, port, times));
+        for port in fixed_ports(&requirements.ports) {
+            count(&mut self.host_ports, port, times);
+        }
         for name in requirements.spec.container.cdi_names() {
             count(&mut self.device_requests, name.to_owned(), times);
         }
@@ -91,13 +120,18 @@ impl NodeView {
         }
     }
 
+    /// Returns whether no task on this node publishes one of `ports` on an overlapping address.
     pub(crate) fn ports_free(&self, ports: &[PortConfig]) -> bool {
-        fixed_ports(ports).all(|(protocol, port, ip)| {
-            let same_port = (protocol, port, Ipv4Addr::UNSPECIFIED)..=(protocol, port, Ipv4Addr::BROADCAST);
-            self.host_ports
-                .range(same_port)
-                .all(|(&(_, _, used), _)| used != ip && !used.is_unspecified() && !ip.is_unspecified())
-        })
+        for wanted in fixed_ports(ports) {
+            let on_lowest_address = HostPort { address: Ipv4Addr::UNSPECIFIED, ..wanted };
+            let on_highest_address = HostPort { address: Ipv4Addr::BROADCAST, ..wanted };
+            for (used, _) in self.host_ports.range(on_lowest_address..=on_highest_address) {
+                if used.address == wanted.address || used.address.is_unspecified() || wanted.address.is_unspecified() {
+                    return false;
+                }
+            }
+        }
+        true
     }
 }
 
@@ -110,11 +144,13 @@ fn count<K: Ord + Clone>(users: &mut BTreeMap<K, i64>, key: K, change: i64) {
     }
 }
 
+/// Returns the ports with a fixed number. The node chooses a free number for the others, so they never conflict.
 fn fixed_ports(ports: &[PortConfig]) -> impl Iterator<Item = HostPort> + '_ {
-    ports
-        .iter()
-        .filter(|port| port.published_port != 0)
-        .map(|port| (port.protocol, port.published_port, port.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED)))
+    ports.iter().filter(|port| port.published_port != 0).map(|port| HostPort {
+        protocol: port.protocol,
+        number: port.published_port,
+        address: port.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED),
+    })
 }
 
 /// The data that the scheduler needs about a task: its service, its spec and its host ports.
@@ -126,11 +162,12 @@ pub struct TaskRequirements {
     /// The ports that the task publishes directly on its node (host mode), not via the routing
     /// mesh.
     pub ports: Vec<PortConfig>,
-    /// The generic resources that the task has got on its node. Empty for a task without a node.
+    /// The generic resources that were assigned to the task on its node. Empty for a task without a node.
     pub assigned: Vec<GenericResource>,
 }
 
 impl TaskRequirements {
+    /// Returns the requirements of an existing task.
     #[must_use]
     pub fn of_task(task: &Task) -> Self {
         Self {
@@ -154,7 +191,7 @@ impl TaskRequirements {
         }
     }
 
-    /// Returns `None` for a task that belongs to no application.
+    /// Returns the task's application and image, or `None` if the task belongs to no application.
     #[must_use]
     pub fn app_image(&self) -> Option<AppImage> {
         let Owner::Application(application) = self.owner else { return None };
@@ -175,8 +212,10 @@ pub struct ClusterView {
     /// Positions in `nodes` that removed nodes left empty. New nodes reuse them.
     free: Vec<NodeIndex>,
     by_id: BTreeMap<NodeId, NodeIndex>,
-    /// Ties are broken by the ID, so that the order does not depend on the history of the view.
+    /// The nodes, sorted by their number of tasks. The ID breaks ties, so that the order does not depend on the
+    /// history of the view.
     by_load: BTreeSet<(u32, NodeId, NodeIndex)>,
+    /// The number of tasks of each service on each node. Contains no zeros.
     by_service: BTreeMap<ServiceId, BTreeMap<NodeIndex, u32>>,
     pub(crate) volumes: Volumes,
 }
@@ -217,7 +256,9 @@ impl ClusterView {
         if let Some(view) = self.nodes[index as usize].take() {
             self.by_load.remove(&(view.tasks, id, index));
             if view.tasks > 0 {
-                self.by_service.values_mut().for_each(|counts| _ = counts.remove(&index));
+                for counts in self.by_service.values_mut() {
+                    counts.remove(&index);
+                }
             }
         }
         self.free.push(index);
@@ -256,13 +297,13 @@ impl ClusterView {
     /// Reserves the resources and ports of a task that is about to stop. Does not increase the
     /// node's task count, so that the stopping task does not push its replacement to another node.
     pub fn add_stopping_task(&mut self, node: NodeId, requirements: &TaskRequirements) {
-        let Some(view) = self.by_id.get(&node).and_then(|&index| self.nodes[index as usize].as_mut()) else { return };
+        let Some(view) = self.node_mut(node) else { return };
         view.reserve(requirements, 1);
     }
 
     /// Removes a task that was added by [`add_stopping_task`](Self::add_stopping_task).
     pub fn remove_stopping_task(&mut self, node: NodeId, requirements: &TaskRequirements) {
-        let Some(view) = self.by_id.get(&node).and_then(|&index| self.nodes[index as usize].as_mut()) else { return };
+        let Some(view) = self.node_mut(node) else { return };
         view.reserve(requirements, -1);
     }
 
@@ -273,11 +314,10 @@ impl ClusterView {
         view.reserve(requirements, -1);
         view.count_image(requirements, -1);
 
-        let before = view.tasks;
-        view.tasks = before.saturating_sub(1);
-        let after = view.tasks;
-        self.by_load.remove(&(before, view.node.id, index));
-        self.by_load.insert((after, node, index));
+        self.by_load.remove(&(view.tasks, node, index));
+        view.tasks = view.tasks.saturating_sub(1);
+        self.by_load.insert((view.tasks, node, index));
+
         if let Some(counts) = self.by_service.get_mut(&requirements.service) {
             match counts.get_mut(&index) {
                 Some(count) if *count > 1 => *count -= 1,
@@ -291,7 +331,7 @@ impl ClusterView {
 
     /// Records whether tasks of `service` keep failing on `node`.
     pub fn set_failing(&mut self, node: NodeId, service: ServiceId, failing: bool) {
-        let Some(view) = self.by_id.get(&node).and_then(|&index| self.nodes[index as usize].as_mut()) else { return };
+        let Some(view) = self.node_mut(node) else { return };
         if failing {
             view.failing.insert(service);
         } else {
@@ -305,15 +345,20 @@ impl ClusterView {
         view.reserve(requirements, i64::from(count));
         view.count_image(requirements, i64::from(count));
 
-        let before = view.tasks;
+        self.by_load.remove(&(view.tasks, view.node.id, index));
         view.tasks += count;
-        self.by_load.remove(&(before, view.node.id, index));
-        self.by_load.insert((before + count, view.node.id, index));
+        self.by_load.insert((view.tasks, view.node.id, index));
+
         *self.by_service.entry(requirements.service).or_default().entry(index).or_default() += count;
     }
 
     pub(crate) fn node(&self, index: NodeIndex) -> &NodeView {
         self.nodes[index as usize].as_ref().expect("indexes of removed nodes are not used")
+    }
+
+    fn node_mut(&mut self, id: NodeId) -> Option<&mut NodeView> {
+        let index = self.find(id)?;
+        self.nodes[index as usize].as_mut()
     }
 
     pub(crate) fn find(&self, id: NodeId) -> Option<NodeIndex> {

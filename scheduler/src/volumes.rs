@@ -18,12 +18,23 @@ pub(crate) struct Volumes(BTreeMap<CsiVolumeId, VolumeView>);
 #[derive(Clone, Debug)]
 struct VolumeView {
     volume: Arc<CsiVolume>,
-    /// One entry per task that uses the volume: the task's node, and whether the task may write.
-    uses: Vec<(NodeId, bool)>,
+    uses: Vec<VolumeUse>,
+}
+
+/// The use of a cluster volume by one task.
+#[derive(Clone, Copy, Debug)]
+struct VolumeUse {
+    node: NodeId,
+    is_read_only: bool,
+}
+
+/// Returns whether `spec` mounts a cluster volume.
+pub(crate) fn has_mounts(spec: &TaskSpec) -> bool {
+    mounts(spec).next().is_some()
 }
 
 /// Returns the mounts in `spec` that refer to cluster volumes.
-pub(crate) fn mounts(spec: &TaskSpec) -> impl Iterator<Item = &Mount> {
+fn mounts(spec: &TaskSpec) -> impl Iterator<Item = &Mount> {
     spec.container.mounts.iter().filter(|mount| mount.kind == MountKind::Cluster)
 }
 
@@ -35,9 +46,9 @@ impl Volumes {
     /// Records that a task on `node` uses these volumes.
     pub(crate) fn take(&mut self, node: NodeId, spec: &TaskSpec, attachments: &[VolumeAttachment]) {
         for attachment in attachments {
-            let writes = !mounts(spec).any(|mount| mount.target == attachment.target && mount.read_only);
+            let is_read_only = mounts(spec).any(|mount| mount.target == attachment.target && mount.read_only);
             if let Some(view) = self.0.get_mut(&attachment.id) {
-                view.uses.push((node, writes));
+                view.uses.push(VolumeUse { node, is_read_only });
             }
         }
     }
@@ -73,7 +84,7 @@ impl Volumes {
         let name = &wanted.volume.spec.driver.name;
         let volumes_max = node.description.csi_driver(name).map_or(0, |driver| driver.max_volumes_per_node);
         let is_here = |view: &VolumeView| {
-            view.volume.status_on(node.id).is_some() || view.uses.iter().any(|&(user, _)| user == node.id)
+            view.volume.status_on(node.id).is_some() || view.uses.iter().any(|used| used.node == node.id)
         };
         if volumes_max == 0 || is_here(wanted) {
             return true;
@@ -86,20 +97,25 @@ impl Volumes {
     /// because it does not exist or is paused. Returns `None` if there is no such cluster-wide
     /// problem; individual nodes may still be unable to use the volume.
     pub(crate) fn unavailability_reason(&self, spec: &TaskSpec) -> Option<String> {
-        mounts(spec).find_map(|mount| {
-            let mut matching = self.0.values().filter(|view| view.volume.matches_source(&mount.source)).peekable();
-            if matching.peek().is_none() {
-                return Some(match mount.source.strip_prefix(GROUP_PREFIX) {
-                    Some(group) => format!("there is no cluster volume in group {group:?}"),
-                    None => format!("there is no cluster volume {}", mount.source),
-                });
-            }
-            let mut reasons = BTreeSet::new();
-            for view in matching {
-                reasons.insert(view.rejection(mount.read_only).or_else(|| view.driver_error())?);
-            }
-            Some(reasons.into_iter().collect::<Vec<_>>().join("; "))
-        })
+        mounts(spec).find_map(|mount| self.why_unusable(mount))
+    }
+
+    /// Returns why none of the volumes that `mount` names can be used, or `None` if one of them can.
+    fn why_unusable(&self, mount: &Mount) -> Option<String> {
+        let mut reasons = BTreeSet::new();
+        for view in self.0.values().filter(|view| view.volume.matches_source(&mount.source)) {
+            match view.rejection(mount.read_only).or_else(|| view.driver_error()) {
+                Some(reason) => reasons.insert(reason),
+                None => return None,
+            };
+        }
+        if reasons.is_empty() {
+            return Some(match mount.source.strip_prefix(GROUP_PREFIX) {
+                Some(group) => format!("there is no cluster volume in group {group:?}"),
+                None => format!("there is no cluster volume {}", mount.source),
+            });
+        }
+        Some(Vec::from_iter(reasons).join("; "))
     }
 }
 
@@ -121,11 +137,10 @@ impl VolumeView {
             Availability::Pause => return Some(format!("volume {name} is paused")),
             Availability::Drain => return Some(format!("volume {name} is drained")),
         }
-        let mut uses = self.uses.iter();
         let conflict = match spec.access_mode.sharing {
-            Sharing::None => uses.next().is_some(),
+            Sharing::None => !self.uses.is_empty(),
             Sharing::ReadOnly if !read_only => return Some(format!("volume {name} can only be mounted read-only")),
-            Sharing::OneWriter => !read_only && uses.any(|&(_, writes)| writes),
+            Sharing::OneWriter => !read_only && self.uses.iter().any(|used| !used.is_read_only),
             Sharing::ReadOnly | Sharing::All => false,
         };
         conflict.then(|| format!("volume {name} is in use by another task"))
@@ -143,7 +158,7 @@ impl VolumeView {
     fn can_publish_to(&self, node: &Node) -> bool {
         let elsewhere = || {
             self.volume.publish_status.iter().any(|status| status.node != node.id)
-                || self.uses.iter().any(|&(user, _)| user != node.id)
+                || self.uses.iter().any(|used| used.node != node.id)
         };
         let scope = self.volume.spec.cluster.access_mode.scope;
         self.volume.is_accessible_from(node) && !(scope == Scope::Single && elsewhere())

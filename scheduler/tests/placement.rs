@@ -1,5 +1,26 @@
-//! Table tests of the placement: a text describes the nodes and tasks, and another the expected
-//! plan.
+//! Table tests of the placement. `check(NODES, TASKS, PLAN)` takes three short texts:
+//!
+//! ```text
+//! check("n1 web=2; n2 api=9", "web*2", "n2:2");
+//! ```
+//!
+//! Node 1 runs two tasks of the service `web`, and node 2 runs nine of `api`. Two new tasks of `web` both go to node 2.
+//!
+//! Semicolons separate the nodes. These words can follow a node's name:
+//!
+//! - `web=2`, `api=9`: the number of running tasks of that service.
+//! - `cpu=2`: the node's CPUs, 4 by default. `used=2`: the CPUs that another task has reserved.
+//! - `arch=aarch64`: the CPU architecture, x86-64 by default.
+//! - `down`, `drain`, `pause`: the node's state or availability. `failing`: tasks of `web` keep failing there.
+//! - Any other pair, such as `zone=a`: a label.
+//!
+//! `web*3` stands for three new tasks of `web`. These words can follow:
+//!
+//! - `cpu=1`: the reservation of each task. `port=80`: a host-mode port. `arch=amd64`: the image's platform.
+//! - `on=node.labels.zone==b`: a constraint. `spread=zone`: a placement preference for that label.
+//! - `max=1`: the most replicas per node. `avoid=n1`: a node to use only as a last resort.
+//!
+//! In the plan, `n1:2` means that node 1 gets two tasks, and `1 wait: REASON` that one task gets no node.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -15,8 +36,7 @@ use skep_model::units::{ByteSize, NanoCpus};
 use skep_model::{ApplicationId, Availability, NodeId, NodeState, Owner, ServiceId, TaskId};
 use skep_scheduler::{ClusterView, Group, Plan, TaskRequirements, check_node, place};
 
-/// Parses a cluster such as `n1 cpu=2 web=1 zone=a; n2 drain`. `web=1` is the number of running
-/// tasks of the service `web`.
+/// Parses a cluster such as `n1 cpu=2 web=1 zone=a; n2 drain`.
 fn cluster(text: &str) -> ClusterView {
     let mut view = ClusterView::default();
     for line in text.split(';').map(str::trim).filter(|line| !line.is_empty()) {
@@ -28,9 +48,14 @@ fn cluster(text: &str) -> ClusterView {
         for word in words {
             match word.split_once('=') {
                 Some(("cpu", cpus)) => node.description.resources.nano_cpus = NanoCpus(nanos(cpus)),
-                Some(("used", cpus)) => running.push((service("other"), nanos(cpus), 1)),
+                Some(("used", cpus)) => {
+                    running.push(requirements(service("other"), spec(&format!("cpu={cpus}")), vec![]))
+                }
                 Some(("arch", arch)) => node.description.platform.architecture = arch.into(),
-                Some((name @ ("web" | "api"), count)) => running.push((service(name), 0, count.parse().unwrap())),
+                Some((name @ ("web" | "api"), count)) => {
+                    let task = requirements(service(name), TaskSpec::default(), vec![]);
+                    running.extend(vec![task; count.parse().unwrap()]);
+                }
                 Some((label, value)) => drop(node.spec.labels.insert(label.into(), value.into())),
                 None if word == "down" => node.status.state = NodeState::Down,
                 None if word == "failing" => failing = true,
@@ -39,10 +64,8 @@ fn cluster(text: &str) -> ClusterView {
         }
         let id = node.id;
         view.set_node(Arc::new(node));
-        for (service, cpus, count) in running {
-            for _ in 0..count {
-                view.add_task(id, &requirements(service, spec(&format!("cpu={}", cpus as f64 / 1e9)), vec![]));
-            }
+        for task in &running {
+            view.add_task(id, task);
         }
         view.set_failing(id, service("web"), failing);
     }
@@ -53,6 +76,7 @@ fn nanos(cpus: &str) -> i64 {
     (cpus.parse::<f64>().unwrap() * 1e9) as i64
 }
 
+/// Derives an ID from the name of a service.
 fn service(name: &str) -> ServiceId {
     ServiceId::from_u128(name.bytes().map(u128::from).sum())
 }
@@ -61,6 +85,7 @@ fn requirements(service: ServiceId, spec: TaskSpec, ports: Vec<PortConfig>) -> T
     TaskRequirements { service, owner: Owner::Cluster, spec: Arc::new(spec), ports, assigned: Vec::new() }
 }
 
+/// Parses the words that follow `web*3`.
 fn spec(words: &str) -> TaskSpec {
     let mut spec = TaskSpec::default();
     for word in words.split_whitespace() {
@@ -74,7 +99,7 @@ fn spec(words: &str) -> TaskSpec {
                 });
             }
             "max" => spec.placement.max_replicas = value.parse().unwrap(),
-            "on" => spec.placement.constraints.push(value.replace('~', "==")),
+            "on" => spec.placement.constraints.push(value.to_owned()),
             "spread" => spec
                 .placement
                 .preferences
@@ -83,8 +108,9 @@ fn spec(words: &str) -> TaskSpec {
                 .placement
                 .platforms
                 .push(skep_model::resources::Platform { architecture: value.into(), os: "linux".into() }),
+            // These are not part of the spec. `group` reads them.
             "port" | "avoid" => {}
-            other => panic!("{other}?"),
+            other => panic!("unknown word {other}"),
         }
     }
     spec
@@ -140,6 +166,8 @@ fn tasks_spread_by_service_before_load() {
 fn tasks_of_an_application_spread_by_image_before_load() {
     let shop = Owner::Application(ApplicationId::from_u128(1));
     let blog = Owner::Application(ApplicationId::from_u128(2));
+    // Each row has the owners and images of three services with one task each. Node 1 has the highest load, so it only
+    // gets a task if both other nodes run the same image of the same application.
     for (members, expected) in [
         ([(shop, "db"), (shop, "db"), (shop, "db")], "n1:1 n2:1 n3:1"),
         ([(shop, "db"), (shop, "db"), (shop, "app")], "n2:2 n3:1"),
@@ -158,24 +186,44 @@ fn tasks_of_an_application_spread_by_image_before_load() {
 }
 
 #[test]
-fn unsuitable_nodes_are_skipped_and_the_reason_is_reported() {
+fn tasks_only_go_where_their_reservation_fits() {
     check("n1 cpu=2 used=2; n2 cpu=4", "web*1 cpu=1", "n2:1");
     check("n1 cpu=2 used=2", "web*1 cpu=1", "1 wait: no suitable node (insufficient resources on 1 node)");
     check("n1 cpu=2", "web*3 cpu=1", "n1:2 1 wait: no suitable node (insufficient resources on 1 node)");
+}
+
+#[test]
+fn reason_counts_the_nodes_that_each_filter_excludes() {
     check(
         "n1 drain; n2 pause; n3 down; n4 cpu=1",
         "web*1 cpu=2",
         "1 wait: no suitable node (3 nodes not available for new tasks; insufficient resources on 1 node)",
     );
     check("", "web*1", "1 wait: no suitable node (the cluster has no nodes)");
+}
+
+#[test]
+fn tasks_only_go_to_nodes_that_satisfy_their_constraints() {
     check(
         "n1 zone=a; n2 zone=b",
-        "web*2 on=node.labels.zone~c",
+        "web*2 on=node.labels.zone==c",
         "2 wait: no suitable node (scheduling constraints not satisfied on 2 nodes)",
     );
-    check("n1 zone=a; n2 zone=b", "web*2 on=node.labels.zone~b", "n2:2");
+    check("n1 zone=a; n2 zone=b", "web*2 on=node.labels.zone==b", "n2:2");
+}
+
+#[test]
+fn tasks_only_go_to_nodes_of_their_platform() {
     check("n1 arch=aarch64; n2", "web*2 arch=amd64", "n2:2");
+}
+
+#[test]
+fn node_gets_only_one_task_with_the_same_host_port() {
     check("n1; n2", "web*3 port=80", "n1:1 n2:1 1 wait: no suitable node (host-mode port already in use on 2 nodes)");
+}
+
+#[test]
+fn node_gets_no_more_than_max_replicas() {
     check(
         "n1; n2; n3",
         "web*5 max=1",
@@ -219,11 +267,11 @@ proptest! {
     /// the same plan.
     #[test]
     fn plans_respect_all_limits(cpus in prop::collection::vec(1u8..8, 1..12), tasks in 1usize..60, cpu in 0u8..3) {
-        let nodes: Vec<_> = cpus.iter().enumerate().map(|(i, c)| format!("n{} cpu={c}", i + 1)).collect();
+        let nodes: Vec<_> = cpus.iter().enumerate().map(|(at, cpus)| format!("n{} cpu={cpus}", at + 1)).collect();
         let text = format!("web*{tasks} cpu={cpu}");
         let plan = place(&mut cluster(&nodes.join(";")), &[group(&text)]);
         prop_assert_eq!(&plan, &place(&mut cluster(&nodes.join(";")), &[group(&text)]));
-        let waiting: usize = plan.unplaced.iter().map(|r| r.tasks.len()).sum();
+        let waiting: usize = plan.unplaced.iter().map(|unplaced| unplaced.tasks.len()).sum();
         prop_assert_eq!(plan.placements.len() + waiting, tasks);
         let mut per_node = vec![0usize; cpus.len()];
         for (_, node) in &plan.placements {
@@ -233,11 +281,14 @@ proptest! {
             prop_assert!(count * usize::from(cpu) <= usize::from(*cpus));
         }
         if cpu == 0 {
-            let (least, volumes_max) = (per_node.iter().min().unwrap(), per_node.iter().max().unwrap());
-            prop_assert!(volumes_max - least <= 1);
+            let fewest = per_node.iter().min().unwrap();
+            let most = per_node.iter().max().unwrap();
+            prop_assert!(most - fewest <= 1);
         } else if waiting > 0 {
             // No task waits while a node has enough CPUs.
-            prop_assert!(per_node.iter().zip(&cpus).all(|(n, c)| (n + 1) * usize::from(cpu) > usize::from(*c)));
+            for (count, cpus) in per_node.iter().zip(&cpus) {
+                prop_assert!((count + 1) * usize::from(cpu) > usize::from(*cpus));
+            }
         }
     }
 
@@ -255,7 +306,10 @@ proptest! {
 
 #[test]
 fn host_ports_conflict_only_if_their_addresses_overlap() {
-    let (first, second, any) = (Some([10, 0, 0, 1]), Some([10, 0, 0, 2]), Some([0; 4]));
+    let first = Some([10, 0, 0, 1]);
+    let second = Some([10, 0, 0, 2]);
+    // Both 0.0.0.0 and `None` stand for all addresses.
+    let any = Some([0; 4]);
     let on = |ip: Option<[u8; 4]>| {
         let mut group = group("web*1 port=80");
         group.requirements.ports[0].host_ip = ip.map(Into::into);

@@ -14,6 +14,7 @@ use skep_model::task::TaskSpec;
 use skep_model::{Availability, CsiVolume, CsiVolumeId, CsiVolumeSpec, Meta, NodeId, ServiceId, TaskId};
 use skep_scheduler::{ClusterView, Group, Plan, TaskRequirements, place};
 
+/// Returns a volume of the driver `disks` in the group `pool`.
 fn volume(number: u128, name: &str, scope: Scope, sharing: Sharing) -> CsiVolume {
     let access_mode = AccessMode { scope, sharing, mount_volume: Some(MountAccess::default()), block_volume: None };
     let cluster = ClusterVolumeSpec { group: "pool".into(), access_mode, ..ClusterVolumeSpec::default() };
@@ -27,6 +28,11 @@ fn volume(number: u128, name: &str, scope: Scope, sharing: Sharing) -> CsiVolume
         pending_delete: false,
         problem: None,
     }
+}
+
+/// Returns `count` volumes that only one task can use at a time.
+fn unshared_volumes(count: u128) -> Vec<CsiVolume> {
+    (1..=count).map(|number| volume(number, &format!("data{number}"), Scope::Single, Sharing::None)).collect()
 }
 
 /// Returns a cluster with two nodes that run the storage driver, and one that does not. The driver
@@ -49,6 +55,7 @@ fn cluster(volumes: Vec<CsiVolume>, volumes_max: i64) -> ClusterView {
     view
 }
 
+/// Places `count` tasks that mount `source`: the name of a volume, or `group:NAME`.
 fn place_tasks(view: &mut ClusterView, source: &str, read_only: bool, count: u128) -> Plan {
     let mut spec = TaskSpec::default();
     let mount =
@@ -96,15 +103,19 @@ fn volumes_are_shared_according_to_their_access_mode() {
 }
 
 #[test]
-fn tasks_get_different_volumes_of_a_group_on_nodes_with_capacity() {
-    let pool = || vec![volume(1, "one", Scope::Single, Sharing::None), volume(2, "two", Scope::Single, Sharing::None)];
-    let plan = place_tasks(&mut cluster(pool(), 0), "group:pool", false, 3);
+fn tasks_get_different_volumes_of_a_group() {
+    let plan = place_tasks(&mut cluster(unshared_volumes(2), 0), "group:pool", false, 3);
     let given: BTreeSet<CsiVolumeId> = plan.volumes.values().map(|given| given[0].id).collect();
-    assert_eq!((plan.placements.len(), given.len()), (2, 2), "{plan:?}");
-    // If the driver attaches only one volume per node, the tasks run on two nodes.
-    let both: Vec<CsiVolume> = pool().into_iter().chain([volume(3, "three", Scope::Single, Sharing::None)]).collect();
-    let plan = place_tasks(&mut cluster(both, 1), "group:pool", false, 3);
-    assert_eq!((plan.placements.len(), nodes(&plan).len()), (2, 2), "{plan:?}");
+    assert_eq!(plan.placements.len(), 2, "the third task finds no volume: {plan:?}");
+    assert_eq!(given.len(), 2, "{plan:?}");
+}
+
+#[test]
+fn node_gets_no_more_volumes_than_its_driver_can_attach() {
+    // There is a volume for each of the three tasks, but each of the two nodes can only attach one.
+    let plan = place_tasks(&mut cluster(unshared_volumes(3), 1), "group:pool", false, 3);
+    assert_eq!(plan.placements.len(), 2, "{plan:?}");
+    assert_eq!(nodes(&plan).len(), 2, "{plan:?}");
 }
 
 #[test]
@@ -129,7 +140,8 @@ fn unavailable_volume_is_reported_with_the_reason() {
 #[test]
 fn single_node_volume_is_only_used_on_the_node_that_still_has_it() {
     let mut held = volume(1, "data", Scope::Single, Sharing::None);
-    let (node, state) = (NodeId::from_u128(2), PublishState::PendingNodeUnpublish);
+    let node = NodeId::from_u128(2);
+    let state = PublishState::PendingNodeUnpublish;
     held.publish_status.push(PublishStatus { node, csi_node_id: "n2".into(), state, publish_context: [].into() });
     let plan = place_tasks(&mut cluster(vec![held], 0), "data", false, 1);
     assert_eq!(nodes(&plan), [node].into(), "the node that still has the volume may use it again: {plan:?}");
