@@ -126,6 +126,10 @@ pub struct IssuerInfo {
 
 impl IssuerInfo {
     /// Reads the subject and public key of a CA certificate.
+    ///
+    /// # Errors
+    ///
+    /// [`CaError::InvalidRoot`] if the text contains no X.509 certificate in PEM format.
     pub fn from_pem(certificate_pem: &str) -> Result<Self, CaError> {
         let der = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
             .map_err(|_| CaError::InvalidRoot("it is not PEM"))?;
@@ -151,6 +155,10 @@ impl fmt::Debug for RootAuthority {
 
 impl RootAuthority {
     /// Generates a new root CA and its private key. The caller must store the key.
+    ///
+    /// # Errors
+    ///
+    /// [`CaError::Root`] if the operating system provides no random numbers.
     pub fn generate(now: SystemTime) -> Result<(Self, SecretBytes), CaError> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(CaError::Root)?;
         let key_pem = SecretBytes::new(key.serialize_pem().into_bytes());
@@ -166,15 +174,29 @@ impl RootAuthority {
         Ok((root, key_pem))
     }
 
-    /// Loads a root CA from its certificate and private key.
+    /// Loads a root CA from its certificate and private key. Does not check that the two belong together.
+    ///
+    /// # Errors
+    ///
+    /// - [`CaError::InvalidRoot`] if the key is not in PEM format, has a password, is damaged, or is of an unsupported
+    ///   type.
+    /// - [`CaError::Root`] if the certificate cannot be parsed.
     pub fn load(certificate_pem: &str, key_pem: &SecretBytes) -> Result<Self, CaError> {
         let key = read_key(key_pem)?;
         let issuer = Issuer::from_ca_cert_pem(certificate_pem, key).map_err(CaError::Root)?;
         Ok(Self { certificate_pem: certificate_pem.to_owned(), issuer })
     }
 
-    /// Loads a root CA provided by the user. Unlike [`load`](Self::load), returns an error if the
-    /// certificate is not suitable, for example because it has expired.
+    /// Loads a root CA that the user provides, and checks that it can issue the certificates of nodes.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`load`](Self::load), and [`CaError::InvalidRoot`] if:
+    ///
+    /// - the text is larger than 16 KiB, or contains anything but one certificate;
+    /// - the certificate is not that of a CA, has name constraints, or is not valid at `now`;
+    /// - its subject is empty, repeats an attribute, or cannot be copied into other certificates;
+    /// - the key does not belong to the certificate.
     pub fn import(certificate_pem: &str, key_pem: &SecretBytes, now: SystemTime) -> Result<Self, CaError> {
         if certificate_pem.len() > PEM_LEN_MAX {
             return Err(CaError::InvalidRoot("it is larger than 16 KiB"));
@@ -216,7 +238,11 @@ impl RootAuthority {
         Ok(root)
     }
 
-    /// Returns an error if the certificate expires within a year.
+    /// Checks that this root is valid for long enough to replace another root.
+    ///
+    /// # Errors
+    ///
+    /// [`CaError::InvalidRoot`] if the certificate expires within 365 days after `now`, or cannot be parsed.
     pub fn check_remaining_validity(&self, now: SystemTime) -> Result<(), CaError> {
         let der = CertificateDer::from_pem_slice(self.certificate_pem.as_bytes())
             .map_err(|_| CaError::InvalidRoot("it is not PEM"))?;
@@ -231,6 +257,12 @@ impl RootAuthority {
     ///
     /// Nodes that only trust this root then also accept certificates from the other root. The owner
     /// of such a certificate must send the cross-signed certificate together with it.
+    ///
+    /// # Errors
+    ///
+    /// - [`CaError::InvalidRoot`] if the certificate of `other` cannot be parsed, or its subject cannot be copied.
+    ///   [`import`](Self::import) refuses such a root.
+    /// - [`CaError::Sign`] if the operating system provides no random numbers.
     pub fn cross_sign(&self, other: &Self, now: SystemTime) -> Result<String, CaError> {
         let der = CertificateDer::from_pem_slice(other.certificate_pem.as_bytes())
             .map_err(|_| CaError::InvalidRoot("it is not PEM"))?;
@@ -264,6 +296,13 @@ impl RootAuthority {
 
     /// Issues a certificate for the public key in a request. Ignores the other fields of the
     /// request.
+    ///
+    /// # Errors
+    ///
+    /// - [`CaError::RequestTooLarge`] if the request is larger than 16 KiB.
+    /// - [`CaError::Request`] if the request cannot be parsed, has an unsupported extension, or is not signed by its
+    ///   own key.
+    /// - [`CaError::Sign`] if the operating system provides no random numbers.
     pub fn sign(
         &self,
         csr_pem: &str,

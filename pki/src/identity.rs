@@ -37,11 +37,19 @@ impl std::fmt::Debug for PendingIdentity {
 
 impl PendingIdentity {
     /// Generates a private key. It never leaves the node.
+    ///
+    /// # Errors
+    ///
+    /// [`IdentityError::Key`] if the operating system provides no random numbers.
     pub fn generate() -> Result<Self, IdentityError> {
         KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map(|key| Self { key }).map_err(IdentityError::Key)
     }
 
     /// Takes the key of an identity, to request another certificate for the same key.
+    ///
+    /// # Errors
+    ///
+    /// [`IdentityError::Key`] if the identity's key is not a supported PKCS #8 key in PEM format.
     pub fn with_key_of(identity: &NodeIdentity) -> Result<Self, IdentityError> {
         let pem = String::from_utf8_lossy(identity.key_pem.expose());
         KeyPair::from_pem(&pem).map(|key| Self { key }).map_err(IdentityError::Key)
@@ -49,6 +57,10 @@ impl PendingIdentity {
 
     /// Returns the certificate request for this key. The request contains no subject, because the
     /// CA determines the subject.
+    ///
+    /// # Errors
+    ///
+    /// [`IdentityError::Key`] if the operating system provides no random numbers for the signature.
     pub fn request_pem(&self) -> Result<String, IdentityError> {
         CertificateParams::default()
             .serialize_request(&self.key)
@@ -57,6 +69,12 @@ impl PendingIdentity {
     }
 
     /// Combines the private key with the certificate that the CA issued for it.
+    ///
+    /// # Errors
+    ///
+    /// - [`IdentityError::NoCertificate`] if `certificate_pem` contains no certificate in PEM format.
+    /// - [`IdentityError::Certificate`] if the certificate cannot be parsed, or does not name a node, a role and a
+    ///   cluster.
     pub fn certified(self, certificate_pem: &str, root_pem: &str) -> Result<NodeIdentity, IdentityError> {
         NodeIdentity::new(certificate_pem, SecretBytes::new(self.key.serialize_pem().into_bytes()), root_pem)
     }
@@ -84,6 +102,11 @@ impl NodeIdentity {
     }
 
     /// Reads the identity from `dir`. Returns `None` if there is none.
+    ///
+    /// # Errors
+    ///
+    /// - [`LockError::File`] if one of the three files cannot be read, or the certificate is not that of a node.
+    /// - [`LockError::Decrypt`] if the key is encrypted and `lock` is missing or wrong, or the key's file was modified.
     pub fn load(dir: &Path, lock: Option<&KeyLock>) -> Result<Option<Self>, LockError> {
         let read = |name: &str| {
             let path = dir.join(name);
@@ -104,6 +127,10 @@ impl NodeIdentity {
     ///
     /// Encrypts the private key if there is a `lock`. Even after a crash, [`load`](Self::load)
     /// returns a private key that matches the certificate.
+    ///
+    /// # Errors
+    ///
+    /// [`IdentityError::Io`] if the directory cannot be created, or a file in it cannot be written or deleted.
     pub fn save(&self, dir: &Path, lock: Option<&KeyLock>) -> Result<(), IdentityError> {
         let io = |path: &Path| {
             let path = path.to_owned();
@@ -134,6 +161,10 @@ impl NodeIdentity {
 
     /// Returns the CA that issued the certificate. During a CA rotation, this can be the new root
     /// CA, which the trusted root CA has cross-signed.
+    ///
+    /// # Errors
+    ///
+    /// [`CaError::InvalidRoot`] if the certificate of that CA cannot be parsed.
     pub fn issuer(&self) -> Result<IssuerInfo, CaError> {
         const END: &str = "-----END CERTIFICATE-----";
         let cross_signed = self.certificate_pem.split_once(END).map_or("", |(_, rest)| rest.trim());

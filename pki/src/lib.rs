@@ -1,13 +1,5 @@
-//! The public key infrastructure of a swarm: root CA, join tokens, node certificates and TLS
-//! configurations.
-//!
-//! The subject of a certificate is chosen by the CA, not by the request: the CN is the node ID, the
-//! OU is the role, and the O is the cluster ID. TLS configurations use a renewed certificate
-//! without a restart.
-//!
-//! The certificates of routes are separate: see [`server_certificate`] and [`private_ca`].
-//!
-//! This crate opens no connections and does not read the clock: callers pass the current time.
+#![doc = include_str!("../README.md")]
+#![warn(clippy::missing_errors_doc)]
 
 pub mod ca;
 mod cipher;

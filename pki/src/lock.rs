@@ -87,6 +87,11 @@ impl KeyLock {
     }
 
     /// Reads the lock from the file at `path`, and decrypts it with `key`.
+    ///
+    /// # Errors
+    ///
+    /// - [`LockError::File`] if the file cannot be read.
+    /// - [`LockError::Decrypt`] if `key` is wrong, or the file was modified.
     pub fn load(path: &Path, key: &UnlockKey) -> Result<Self, LockError> {
         let text = fs::read_to_string(path).map_err(|cause| IdentityError::Io { path: path.to_owned(), cause })?;
         let inner = open(&key.0, LOCK, &text)?;
@@ -95,6 +100,10 @@ impl KeyLock {
     }
 
     /// Encrypts the lock with `key` and writes it to the file at `path`.
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::File`] if the file cannot be written.
     pub fn save(&self, path: &Path, key: &UnlockKey) -> Result<(), LockError> {
         let sealed = seal(&key.0, LOCK, &*self.0);
         let written = skep_durable_file::write(path, sealed.as_bytes(), 0o600);
@@ -108,6 +117,11 @@ impl KeyLock {
     }
 
     /// Decrypts the content of a file called `name`. Returns unencrypted content unchanged.
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::Decrypt`] if the content is encrypted and `lock` is missing or wrong. The same if the content was
+    /// modified, or was encrypted under another `name`.
     pub fn open(lock: Option<&Self>, name: &str, text: SecretBytes) -> Result<SecretBytes, LockError> {
         match (std::str::from_utf8(text.expose()), lock) {
             (Ok(locked), Some(lock)) if locked.starts_with(HEADER) => open(&lock.0, name, locked),

@@ -34,6 +34,11 @@ pub enum PeerIdentityError {
 
 impl PeerIdentity {
     /// Reads the identity from a certificate whose chain was already verified by TLS.
+    ///
+    /// # Errors
+    ///
+    /// - [`PeerIdentityError::Unreadable`] if the bytes are not an X.509 certificate.
+    /// - [`PeerIdentityError::Subject`] if the subject lacks a valid node ID (CN), role (OU) or cluster ID (O).
     pub fn from_certificate(certificate: &CertificateDer<'_>) -> Result<Self, PeerIdentityError> {
         let (_, certificate) = X509Certificate::from_der(certificate).map_err(|_| PeerIdentityError::Unreadable)?;
         let subject = read_subject(certificate.subject()).ok_or(PeerIdentityError::Subject)?;

@@ -21,6 +21,10 @@ const LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
 const BACKDATE: Duration = Duration::from_secs(3600);
 
 /// Generates the root certificate and its key.
+///
+/// # Errors
+///
+/// Fails if the operating system provides no random numbers.
 pub fn generate(cluster: ClusterId, now: SystemTime) -> Result<PrivateCa, rcgen::Error> {
     let key_pem = generate_key()?;
     let mut params = CertificateParams::default();
@@ -42,6 +46,11 @@ pub fn generate(cluster: ClusterId, now: SystemTime) -> Result<PrivateCa, rcgen:
 
 /// Issues a certificate for `host`, which may be a wildcard. Returns it with its new key, both in PEM
 /// format.
+///
+/// # Errors
+///
+/// Fails if the certificate or key of `ca` cannot be parsed, if `host` is not ASCII, or if the operating system
+/// provides no random numbers.
 pub fn issue(ca: &PrivateCa, host: &str, now: SystemTime) -> Result<(String, SecretBytes), rcgen::Error> {
     let issuer = Issuer::from_ca_cert_pem(&ca.certificate_pem, read_key(&ca.key_pem)?)?;
     let key_pem = generate_key()?;

@@ -31,6 +31,10 @@ pub enum ServerCertificateError {
 }
 
 /// Returns the validity of the first certificate in `pem`.
+///
+/// # Errors
+///
+/// [`ServerCertificateError::NoCertificate`] if `pem` contains no certificate, or the first cannot be parsed.
 pub fn validity(pem: &[u8]) -> Result<Validity, ServerCertificateError> {
     let der = CertificateDer::from_pem_slice(pem).map_err(|_| ServerCertificateError::NoCertificate)?;
     parse(&der).map(|(validity, _)| validity)
@@ -38,6 +42,14 @@ pub fn validity(pem: &[u8]) -> Result<Validity, ServerCertificateError> {
 
 /// Checks that `pem` contains a chain for `host` and its private key. Checks neither the issuer nor
 /// the time.
+///
+/// # Errors
+///
+/// - [`ServerCertificateError::NoCertificate`] if `pem` contains no certificate, or the first cannot be parsed.
+/// - [`ServerCertificateError::NoKey`] if it contains no private key without a password.
+/// - [`ServerCertificateError::UnsupportedKey`] if the key is damaged, or is of an unsupported type.
+/// - [`ServerCertificateError::WrongKey`] if the key does not belong to the first certificate.
+/// - [`ServerCertificateError::WrongHost`] if no DNS name or wildcard of that certificate covers `host`.
 pub fn check(pem: &[u8], host: &str) -> Result<Validity, ServerCertificateError> {
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     let chain = chain.map_err(|_| ServerCertificateError::NoCertificate)?;
@@ -70,11 +82,19 @@ fn parse(der: &[u8]) -> Result<(Validity, Vec<String>), ServerCertificateError> 
 }
 
 /// Generates a P-256 key and returns it in PEM format.
+///
+/// # Errors
+///
+/// Fails if the operating system provides no random numbers.
 pub fn generate_key() -> Result<SecretBytes, rcgen::Error> {
     Ok(SecretBytes::new(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?.serialize_pem().into_bytes()))
 }
 
 /// Returns a certificate request for `host` in DER format.
+///
+/// # Errors
+///
+/// Fails if `host` is not ASCII, or if `key_pem` is not a supported PKCS #8 key in PEM format.
 pub fn request(host: &str, key_pem: &SecretBytes) -> Result<Vec<u8>, rcgen::Error> {
     let mut params = CertificateParams::new([host.to_owned()])?;
     params.distinguished_name = DistinguishedName::new();

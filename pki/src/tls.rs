@@ -93,11 +93,21 @@ impl LoadedIdentity {
 }
 
 impl TlsIdentity {
+    /// Prepares the node's certificate, key and trusted root for TLS handshakes.
+    ///
+    /// # Errors
+    ///
+    /// - [`TlsError::Pem`] if the certificate, the key or the root is not in PEM format.
+    /// - [`TlsError::Rustls`] if one of them is damaged, or the key does not belong to the certificate.
     pub fn new(identity: NodeIdentity) -> Result<Arc<Self>, TlsError> {
         Ok(Arc::new(Self { current: ArcSwap::from_pointee(LoadedIdentity::new(identity)?) }))
     }
 
     /// Replaces the certificate or the trusted root.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`new`](Self::new). The previous identity then stays in use.
     pub fn replace(&self, identity: NodeIdentity) -> Result<(), TlsError> {
         self.current.store(Arc::new(LoadedIdentity::new(identity)?));
         Ok(())
@@ -115,6 +125,10 @@ impl TlsIdentity {
 
     /// Signs a message with the node's key. The message must start with a text that names its
     /// purpose, because the key also signs TLS handshakes.
+    ///
+    /// # Errors
+    ///
+    /// [`TlsError::Rustls`] if the node's key is not a P-256 key, or the operating system provides no random numbers.
     pub fn sign(&self, message: &[u8]) -> Result<Signature, TlsError> {
         let key = self.current.load().key.clone();
         let signer = key.key.choose_scheme(&[SIGNATURE_SCHEME]);
@@ -138,13 +152,17 @@ impl TlsIdentity {
         PeerIdentity::from_certificate(certificate).ok()
     }
 
-    /// Signs a certificate request with the key of this node's expired certificate.
+    /// Signs a certificate request with the key of this node's expired certificate, to prove which node asks.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`sign`](Self::sign).
     pub fn sign_return(&self, csr_pem: &[u8]) -> Result<Signature, TlsError> {
         self.sign(&[RETURN_PURPOSE, csr_pem].concat())
     }
 
-    /// Returns the node that has called [`sign_return`](Self::sign_return). This only tells which node it once was: the
-    /// caller must ask for a current credential, too.
+    /// Returns the node that has called [`sign_return`](Self::sign_return). The expired certificate only
+    /// proves that the node was once a member, so the caller must also ask for a current credential.
     #[must_use]
     pub fn verify_return(&self, csr_pem: &[u8], signature: &Signature) -> Option<PeerIdentity> {
         let claimed =
@@ -154,12 +172,20 @@ impl TlsIdentity {
     }
 
     /// Returns the configuration of a server for nodes of the swarm and nodes that are joining it.
+    ///
+    /// # Errors
+    ///
+    /// [`TlsError::Rustls`] if rustls was built without a cipher suite for TLS 1.3. No input causes an error.
     pub fn server_config(self: &Arc<Self>, alpn: &[&[u8]]) -> Result<ServerConfig, TlsError> {
         self.server_config_for(alpn, Clients::Anyone)
     }
 
     /// Returns the configuration of a server that rejects clients without a certificate of the
     /// swarm during the handshake.
+    ///
+    /// # Errors
+    ///
+    /// [`TlsError::Rustls`] if rustls was built without a cipher suite for TLS 1.3. No input causes an error.
     pub fn members_server_config(self: &Arc<Self>, alpn: &[&[u8]]) -> Result<ServerConfig, TlsError> {
         self.server_config_for(alpn, Clients::Members)
     }
@@ -178,6 +204,10 @@ impl TlsIdentity {
 
     /// Returns the configuration for connections to other nodes. The server name must be the peer's
     /// role (`swarm-manager`) or the [`tls_name`](crate::ca::tls_name) of its node.
+    ///
+    /// # Errors
+    ///
+    /// [`TlsError::Rustls`] if rustls was built without a cipher suite for TLS 1.3. No input causes an error.
     pub fn client_config(self: &Arc<Self>, alpn: &[&[u8]]) -> Result<ClientConfig, TlsError> {
         let mut config = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])?
@@ -314,6 +344,10 @@ impl ServerCertVerifier for CurrentCertificates {
 ///
 /// It accepts any server certificate. The caller must verify it with
 /// [`UnverifiedServer::is_manager_of`] after receiving the root certificate.
+///
+/// # Errors
+///
+/// [`TlsError::Rustls`] if rustls was built without a cipher suite for TLS 1.3. No input causes an error.
 pub fn pinned_client_config(alpn: &[&[u8]]) -> Result<(ClientConfig, Arc<UnverifiedServer>), TlsError> {
     let seen = Arc::new(UnverifiedServer { provider: provider(), chain: Mutex::default() });
     let mut config = ClientConfig::builder_with_provider(provider())
@@ -338,6 +372,11 @@ impl UnverifiedServer {
     /// server, which must be a manager.
     ///
     /// The join token must not be sent before this check succeeds.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `root_pem` has the right digest, but is not a usable certificate. A server that does not pass the check
+    /// is no error: the result is `false`.
     pub fn is_manager_of(&self, root_pem: &str, digest: CaDigest, now: UnixTime) -> Result<bool, TlsError> {
         if CaDigest::from_pem(root_pem) != digest {
             return Ok(false);
