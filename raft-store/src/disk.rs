@@ -48,6 +48,10 @@ pub type Syncing = Pin<Box<dyn Future<Output = io::Result<()>> + Send>>;
 /// disk keeps all changes up to some point in time and none after it.
 pub trait Disk: Send + Sync + 'static {
     /// Opens a table. Creates it if it does not exist.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database cannot be read, or the new table cannot be written.
     fn table(&self, name: &str) -> io::Result<Arc<dyn Table>>;
 
     /// Completes once all previous changes are durable.
@@ -60,33 +64,73 @@ pub trait Disk: Send + Sync + 'static {
 
     /// Returns the watermark: the stored minimum length of the Raft log. If the log is shorter than
     /// this at startup, it has lost entries.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the stored value cannot be read.
     fn watermark(&self) -> io::Result<u64>;
+
     /// Raises the stored minimum length of the log (the watermark) to `length`. Does not sync the
     /// new value, so a power cut may restore the old one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the value cannot be written.
     fn raise_watermark(&self, length: u64) -> io::Result<()>;
+
     /// Lowers the stored minimum length of the log (the watermark) to `length`, so that deleted
     /// entries do not count as lost. The new value is on the disk when this method returns.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the value cannot be written or synced.
     fn lower_watermark(&self, length: u64) -> io::Result<()>;
 
     /// Returns the free space in bytes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file system does not report its free space.
     fn free_bytes(&self) -> io::Result<u64>;
 }
 
 /// A table of records with unique keys.
 pub trait Table: Send + Sync {
+    /// Returns the value of a record, or `None` if there is no such record.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database is damaged, or the disk cannot be read.
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>>;
 
     /// Writes a record. If `key` already exists, `value` must be at most [`PART_LEN`] bytes long,
     /// because longer values are not written atomically.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the disk is full, read-only or broken.
     fn insert(&self, key: &[u8], value: &[u8]) -> io::Result<()>;
 
     /// Deletes the records in a range of keys. Starts with the highest key, so that a crash in
     /// between leaves no gap among the remaining records.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the disk is full, read-only or broken. Some of the records may be deleted by then.
     fn remove(&self, range: KeyRange) -> io::Result<()>;
 
     /// Returns the keys in a range, in ascending order.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database is damaged, or the disk cannot be read.
     fn keys(&self, range: KeyRange) -> io::Result<Vec<Vec<u8>>>;
 
+    /// Returns the highest key, or `None` if the table is empty.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database is damaged, or the disk cannot be read.
     fn last_key(&self) -> io::Result<Option<Vec<u8>>>;
 }
 

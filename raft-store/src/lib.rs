@@ -1,15 +1,5 @@
-//! The replicated store of a swarm, which contains the state shared by all managers.
-//!
-//! A write is a [`Transaction`]. Raft (openraft) replicates it, and each manager stores it
-//! encrypted on disk (sled) and applies it to its [`Tables`] in the same order. A transaction fails
-//! if another one has changed the same objects since they were read.
-//!
-//! Readers get an immutable copy of the [`Tables`], which is cheap to create. Watchers receive each
-//! change as a [`Commit`].
-//!
-//! Applying a transaction does not read the clock: each transaction carries its own timestamp. The
-//! store looks into objects only to index and version them; it does not validate their specs. It
-//! never returns data whose integrity it could not verify.
+#![doc = include_str!("../README.md")]
+#![warn(clippy::missing_errors_doc)]
 
 mod disk;
 mod reserve;
@@ -66,7 +56,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> std::io::Result<T> +
 /// include Raft's heartbeats, so delaying them could cause an election.
 pub fn compute<T>(work: impl FnOnce() -> T) -> T {
     let flavor = tokio::runtime::Handle::try_current().map(|runtime| runtime.runtime_flavor());
-    if flavor.is_ok_and(|it| it == tokio::runtime::RuntimeFlavor::MultiThread) {
+    if flavor.is_ok_and(|flavor| flavor == tokio::runtime::RuntimeFlavor::MultiThread) {
         tokio::task::block_in_place(work)
     } else {
         work()

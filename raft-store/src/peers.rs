@@ -42,6 +42,10 @@ pub struct WrongRecipient {
 #[async_trait]
 pub trait Peers: Send + Sync + 'static {
     /// Sends a message to a manager and returns its reply.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the manager cannot be reached, does not reply within `timeout`, or is not the member `to`.
     async fn call(
         &self,
         to: &RaftMember,
@@ -51,6 +55,10 @@ pub trait Peers: Send + Sync + 'static {
     ) -> Result<Vec<u8>, PeerError>;
 
     /// Sends a snapshot to a manager and returns its reply.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the manager cannot be reached, does not reply within `timeout`, or is not the member `to`.
     async fn send_snapshot(
         &self,
         to: &RaftMember,

@@ -59,6 +59,12 @@ impl DataKey {
     /// writes it with mode 0600.
     ///
     /// If `lock` is given, it is used to decrypt an existing file or to encrypt a new one.
+    ///
+    /// # Errors
+    ///
+    /// - [`DataKeyError::Io`] if the file cannot be read or created.
+    /// - [`DataKeyError::Locked`] if the file is encrypted, and `lock` is missing or cannot decrypt it.
+    /// - [`DataKeyError::Damaged`] if the file does not contain a key.
     pub fn load_or_create(path: &Path, lock: Option<&KeyLock>) -> Result<Self, DataKeyError> {
         match fs::read(path) {
             Ok(text) => {
@@ -77,6 +83,10 @@ impl DataKey {
     }
 
     /// Atomically writes the key to `path`. If `lock` is given, encrypts the file with it.
+    ///
+    /// # Errors
+    ///
+    /// [`DataKeyError::Io`] if the file cannot be written, for example because its directory does not exist.
     pub fn save(&self, path: &Path, lock: Option<&KeyLock>) -> Result<(), DataKeyError> {
         let io = |cause| DataKeyError::Io { path: path.to_owned(), cause };
         let plain = Zeroizing::new(format!("{PLAIN_HEADER}\n{}\n", hex::encode(*self.0)));

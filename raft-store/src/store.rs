@@ -121,6 +121,14 @@ const UPDATE_TRIES: usize = 32;
 
 impl Store {
     /// Opens the store in `config.dir`, verifies it and starts Raft.
+    ///
+    /// # Errors
+    ///
+    /// - [`OpenError::InUse`] if another store keeps the database open for 15 s.
+    /// - [`OpenError::Unusable`] if the database cannot be read, is damaged, has lost log entries, is older than its
+    ///   backup, or was encrypted with another key.
+    /// - [`OpenError::Full`] or [`OpenError::ReadOnly`] if the file system refuses writes.
+    /// - [`OpenError::Raft`] if openraft rejects the settings or the stored state.
     pub fn open(config: StoreConfig, peers: Arc<dyn Peers>) -> BoxFuture<'static, Result<Self, OpenError>> {
         Box::pin(async move {
             let backup = Backup::new(&config.dir, &config.key);
@@ -130,6 +138,10 @@ impl Store {
     }
 
     /// Opens the store on a disk provided by the caller, for simulations. Ignores `config.dir`.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`open`](Self::open), except that there is no backup to compare with, and no [`OpenError::InUse`].
     pub fn open_on(
         config: StoreConfig,
         disk: Arc<dyn Disk>,
@@ -152,6 +164,13 @@ impl Store {
     ///
     /// The other managers must not be started again with their old data, as they could form a
     /// majority without this one.
+    ///
+    /// # Errors
+    ///
+    /// - [`OpenError::Lost`] if neither the database nor the backup can be read.
+    /// - [`OpenError::Unusable`] if the recovered state cannot be loaded, changed or stored.
+    /// - [`OpenError::InUse`], [`OpenError::Full`], [`OpenError::ReadOnly`] and [`OpenError::Raft`], as for
+    ///   [`open`](Self::open).
     pub fn open_for_recovery<'a>(
         config: StoreConfig,
         peers: Arc<dyn Peers>,
@@ -245,6 +264,10 @@ impl Store {
     }
 
     /// Returns the free space on the disk of the store, in bytes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store has been shut down, or if the file system does not report its free space.
     pub fn free_bytes(&self) -> std::io::Result<u64> {
         self.disk.upgrade().ok_or_else(|| std::io::Error::other("the store is closed"))?.free_bytes()
     }
@@ -279,6 +302,7 @@ impl Store {
         self.published.index.subscribe()
     }
 
+    /// Returns a channel that always holds the leader, as far as this manager knows.
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.clone()
@@ -294,6 +318,21 @@ impl Store {
     }
 
     /// Replicates and applies `transaction`. Returns its log index.
+    ///
+    /// # Errors
+    ///
+    /// The transaction had no effect after these errors:
+    ///
+    /// - [`ProposeError::NotLeader`] if this manager is not the leader, is transferring its leadership, or has lost
+    ///   contact with the majority.
+    /// - [`ProposeError::Refused`] if the transaction conflicts with the current state, fails [`StoreConfig::check`],
+    ///   has too many actions, or needs a newer version of the cluster.
+    /// - [`ProposeError::TooLarge`] if the encoded transaction exceeds the size limit of a log entry.
+    ///
+    /// It may still take effect after these:
+    ///
+    /// - [`ProposeError::TimedOut`] if it is not committed within 10 s.
+    /// - [`ProposeError::Stopped`] if Raft stops first.
     pub fn propose<'a>(&'a self, transaction: &'a Transaction) -> BoxFuture<'a, Result<u64, ProposeError>> {
         Box::pin(async move {
             let Ok(_proposing) = self.transfer_lock.try_read() else {
@@ -304,7 +343,7 @@ impl Store {
             }
             self.view().check_kinds(transaction).map_err(|error| ProposeError::Refused(error.into()))?;
             (self.check)(&self.view(), transaction)
-                .map_err(|it| ProposeError::Refused(TransactionError::Forbidden(it)))?;
+                .map_err(|reason| ProposeError::Refused(TransactionError::Forbidden(reason)))?;
             let encoded = encoding::encode(transaction);
             if encoded.len() > PROPOSAL_LEN_MAX {
                 return Err(ProposeError::TooLarge(encoded.len()));
@@ -336,6 +375,12 @@ impl Store {
     ///
     /// Calls `make` again if the transaction conflicts with another one. An empty transaction is
     /// not proposed.
+    ///
+    /// # Errors
+    ///
+    /// - [`UpdateError::Caller`] with the error of `make`.
+    /// - [`UpdateError::Propose`] with an error of [`propose`](Self::propose). A conflict is only returned after 32
+    ///   attempts.
     pub async fn update<T, E>(
         &self,
         mut make: impl FnMut(&Tables) -> Result<(Transaction, T), E>,
@@ -364,6 +409,12 @@ impl Store {
 
     /// Returns the log index that a manager must have applied for a read to see every write that
     /// has completed so far (a linearizable read). Only succeeds on the leader.
+    ///
+    /// # Errors
+    ///
+    /// - [`ProposeError::NotLeader`] if this manager is not the leader, no majority confirms its leadership, or Raft
+    ///   has stopped.
+    /// - [`ProposeError::TimedOut`] if there is no result within 10 s.
     pub fn read_index(&self) -> BoxFuture<'_, Result<u64, ProposeError>> {
         Box::pin(async move {
             let read = tokio::time::timeout(PROPOSE_TIMEOUT, self.raft.get_read_log_id(ReadPolicy::ReadIndex));
@@ -386,6 +437,15 @@ impl Store {
 
     /// Asks a member, which may be this one, for the hash of its state at the committed log index `index`. Writes go on
     /// in the meantime.
+    ///
+    /// # Errors
+    ///
+    /// For another member, [`HashError::Peer`] if it cannot be reached or returns an error. For this member,
+    /// [`HashError`] names the reason: it has not applied `index` within 5 s, has replaced that entry with a snapshot,
+    /// is computing another hash, cannot read its database, or needs more than 40 s. For both, [`HashError::Stopped`]
+    /// after a shutdown.
+    ///
+    /// Damaged data is no error: the result is [`StateReport::Damaged`].
     pub fn request_state_report(
         &self,
         member: RaftMember,
@@ -419,6 +479,10 @@ impl Store {
     }
 
     /// Initializes the Raft group of a new swarm, with this manager as its only member.
+    ///
+    /// # Errors
+    ///
+    /// [`ProposeError::Stopped`] if the store already has a log or a vote, or Raft has stopped.
     pub fn initialize<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, Result<(), ProposeError>> {
         Box::pin(async move {
             let members = BTreeMap::from([(self.raft_id(), BasicNode::new(addr))]);
@@ -471,10 +535,10 @@ impl Store {
     }
 
     /// Returns whether a quorum still follows this leader, but the other voters could not elect a successor. A vote needs a
-    /// disk, so only those voters count that store the present log within `patience`.
-    pub async fn is_irreplaceable(&self, patience: Duration) -> bool {
+    /// disk, so a voter only counts if it stores the current log within `timeout`. Always waits for that time.
+    pub async fn is_irreplaceable(&self, timeout: Duration) -> bool {
         let last = self.raft.metrics().borrow_watched().last_log_index;
-        tokio::time::sleep(patience).await;
+        tokio::time::sleep(timeout).await;
 
         let majority = self.voters().len() / 2 + 1;
         let recent = self.timers.lock().lease() * RECENT_LEASES;
@@ -537,6 +601,11 @@ impl Store {
 
     /// Adds a manager to the Raft group. It joins as a learner, which receives the log but does not
     /// vote, and becomes a voter once it has caught up. Can be called again for the same manager.
+    ///
+    /// # Errors
+    ///
+    /// - [`AddMemberError::NotCaughtUp`] if the manager has not received the log within 5 s. It stays a learner.
+    /// - [`AddMemberError::Propose`] with the errors of [`remove_member`](Self::remove_member).
     pub fn add_member<'a>(&'a self, id: RaftId, addr: &'a str) -> BoxFuture<'a, Result<(), AddMemberError>> {
         Box::pin(async move {
             // Wait for the new member to catch up here, instead of letting openraft wait. Openraft
@@ -561,6 +630,10 @@ impl Store {
 
     /// Stores the new address of a member. Openraft keeps using the old one until the next election, so
     /// [`Peers`] must translate it.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`remove_member`](Self::remove_member).
     pub fn set_address<'a>(&'a self, id: RaftId, addr: &'a str) -> BoxFuture<'a, Result<(), ProposeError>> {
         Box::pin(async move {
             let change = || ChangeMembers::SetNodes(BTreeMap::from([(id, BasicNode::new(addr))]));
@@ -576,6 +649,12 @@ impl Store {
     }
 
     /// Removes a member from the Raft group, whether or not it has a vote.
+    ///
+    /// # Errors
+    ///
+    /// - [`ProposeError::NotLeader`] if this manager is not the leader.
+    /// - [`ProposeError::TimedOut`] if the change is not committed within 10 s. It may still take effect.
+    /// - [`ProposeError::Stopped`] if Raft has stopped, or rejects the new membership, for example one without voters.
     pub fn remove_member(&self, id: RaftId) -> BoxFuture<'_, Result<(), ProposeError>> {
         Box::pin(async move {
             let removal = || match self.voters().contains(&id) {
@@ -626,6 +705,10 @@ impl Store {
 
     /// Handles a Raft message from another manager and returns the reply. `to` is the addressed
     /// member, which must be this one.
+    ///
+    /// # Errors
+    ///
+    /// [`WrongRecipient`] if `to` is another member. All other errors are encoded in the reply, for the sender.
     pub fn handle_rpc<'a>(
         &'a self,
         to: RaftId,
@@ -677,6 +760,10 @@ impl Store {
 
     /// Handles a snapshot from another manager and returns the reply. `to` is the addressed member,
     /// which must be this one.
+    ///
+    /// # Errors
+    ///
+    /// [`WrongRecipient`] if `to` is another member. All other errors are encoded in the reply, for the sender.
     pub fn handle_snapshot<'a>(
         &'a self,
         to: RaftId,
