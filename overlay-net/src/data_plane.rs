@@ -27,17 +27,21 @@ pub(crate) struct DataPlane {
     pub(crate) kernel: KernelNetwork,
     pub(crate) path: DataPathClient,
     applied: DataPlaneConfig,
-    /// Watchers that detect when another program changes the nftables rules: one for the overlay's
-    /// network namespace, one for the host's.
-    watches: [RuleWatch; 2],
+    /// Detects when another program changes the nftables rules of the overlay namespace.
+    overlay_watch: RuleWatch,
+    /// The same for the host's namespace.
+    host_watch: RuleWatch,
     conntrack: ConntrackCleaner,
     /// Removed addresses whose conntrack cleanup is not scheduled yet. They survive an interrupted update.
     removed: BTreeSet<IpAddr>,
     /// The forwarded UDP ports at the last cleanup of the host's conntrack table.
     forwarded: UdpForwards,
-    /// Netlink sockets for changing nftables rules: one in the overlay namespace, one in the
-    /// host's. The blocking thread of an interrupted update may still use them.
-    filters: [Arc<Mutex<PacketFilter>>; 2],
+    /// The netlink socket for changing the nftables rules of the overlay namespace. The blocking thread of an
+    /// interrupted update may still use it.
+    overlay_filter: Arc<Mutex<PacketFilter>>,
+    /// The same for the host's namespace.
+    host_filter: Arc<Mutex<PacketFilter>>,
+    /// The number by which routes, rules and the data path process know each other node.
     pub(crate) indexes: BTreeMap<NodeId, PeerIndex>,
     pub(crate) mtus: Mtus,
     /// The inputs of the applied configuration. `None` at first, and after an interrupted update.
@@ -53,10 +57,13 @@ impl DataPlane {
         path: DataPathClient,
         indexes: BTreeMap<NodeId, PeerIndex>,
     ) -> io::Result<Self> {
-        let filters = [kernel.netns().run(PacketFilter::open).await?, PacketFilter::open()?];
-        let port = filters[0].port()?;
-        let overlay_rules = kernel.netns().run(move || RuleWatch::open(TABLE, port)).await?;
-        let host_rules = RuleWatch::open(MESH_TABLE, filters[1].port()?)?;
+        // Each watch ignores the changes that come from the netlink port of this daemon's own socket.
+        let overlay_filter = kernel.netns().run(PacketFilter::open).await?;
+        let host_filter = PacketFilter::open()?;
+        let overlay_port = overlay_filter.port()?;
+        let overlay_watch = kernel.netns().run(move || RuleWatch::open(TABLE, overlay_port)).await?;
+        let host_watch = RuleWatch::open(MESH_TABLE, host_filter.port()?)?;
+
         let conntrack = ConntrackCleaner::start(kernel.netns().clone());
         let mut data_plane = Self {
             mtus: Mtus { overlay_bytes: kernel.mtu_bytes(), ..Mtus::default() },
@@ -66,8 +73,10 @@ impl DataPlane {
             removed: BTreeSet::new(),
             forwarded: UdpForwards::default(),
             applied: DataPlaneConfig::default(),
-            watches: [overlay_rules, host_rules],
-            filters: filters.map(|filter| Arc::new(Mutex::new(filter))),
+            overlay_watch,
+            host_watch,
+            overlay_filter: Arc::new(Mutex::new(overlay_filter)),
+            host_filter: Arc::new(Mutex::new(host_filter)),
             indexes,
             planner: None,
         };
@@ -83,7 +92,11 @@ impl DataPlane {
         std::mem::replace(&mut self.mtus.path_bytes, now) != self.mtus.path_bytes
     }
 
+    /// Changes the data path process and the kernel according to `plan`. With `is_fresh`, assumes nothing about their
+    /// current configuration.
     pub(crate) async fn apply(&mut self, plan: Plan, is_fresh: bool) -> io::Result<()> {
+        // `self.applied` becomes the complete new configuration. For a partial plan, `before` and `after` only contain
+        // the parts that have changed, so comparing them is cheap.
         let (before, partial) = match plan {
             Plan::Complete(config) => (std::mem::replace(&mut self.applied, *config), None),
             Plan::Partial { before, after } => {
@@ -93,6 +106,8 @@ impl DataPlane {
         };
         let after = partial.as_deref().unwrap_or(&self.applied);
         self.removed.extend(before.live_addresses.difference(&after.live_addresses));
+
+        // Configure the tunnels and DNS first, so that they are ready when the kernel sends packets there.
         if is_fresh {
             // The data path process may still have an unknown configuration from an earlier daemon,
             // so send the complete configuration instead of a diff.
@@ -100,15 +115,18 @@ impl DataPlane {
         } else {
             self.path.change(&before.path, &after.path).await?;
         }
+
+        // A new container may reuse an address. The pending cleanup for that address would cut its connections.
         let added: BTreeSet<IpAddr> = after.live_addresses.difference(&before.live_addresses).copied().collect();
         self.conntrack.wait_until_removed(&added).await;
+
+        // Configure the kernel: routes, rules, and then the fast path.
         let peers: BTreeSet<PeerIndex> = self.indexes.values().copied().collect();
         self.kernel.set_routes(peers, after.path.subnets.clone()).await?;
         self.kernel.set_vxlan(self.applied.vxlan.clone()).await?;
         let known = (!is_fresh).then_some(&before);
-        let [overlay, host] = &self.filters;
-        change_rules(overlay, &after.overlay_rules, known.map(|before| &before.overlay_rules)).await?;
-        change_rules(host, &after.host_rules, known.map(|before| &before.host_rules)).await?;
+        change_rules(&self.overlay_filter, &after.overlay_rules, known.map(|before| &before.overlay_rules)).await?;
+        change_rules(&self.host_filter, &after.host_rules, known.map(|before| &before.host_rules)).await?;
         if is_fresh {
             let inside = self.kernel.netns().run(keep_half_closed_connections).await;
             if let Err(error) = inside.and_then(|()| keep_half_closed_connections()) {
@@ -116,19 +134,25 @@ impl DataPlane {
             }
         }
         self.kernel.set_fast_path(&self.applied.fast_path).await;
-        // Delete the conntrack entries of deleted containers. Stale entries would direct packets to
-        // an unused address, or to a new container with the same address.
-        // Finding all forwards takes milliseconds next to hundreds of services, and most updates change none.
-        let keeps_forwards = partial.is_some()
-            && before.overlay_rules.overlay_udp_forwards() == after.overlay_rules.overlay_udp_forwards();
-        let forwards = (!keeps_forwards).then(|| self.applied.overlay_rules.overlay_udp_forwards());
+
+        // Delete the conntrack entries of deleted containers. Stale entries would direct packets to an unused address,
+        // or to a new container with the same address. The same holds for UDP flows to a former backend, but listing
+        // all forwarded UDP ports takes milliseconds with hundreds of services. Skip that if the plan changes none.
+        let may_change_forwards = partial.is_none()
+            || before.overlay_rules.overlay_udp_forwards() != after.overlay_rules.overlay_udp_forwards();
+        let forwards = may_change_forwards.then(|| self.applied.overlay_rules.overlay_udp_forwards());
         self.conntrack.schedule(std::mem::take(&mut self.removed), &self.applied, forwards);
+        self.delete_stale_host_flows().await;
+        Ok(())
+    }
+
+    /// Deletes the host's conntrack entries for published UDP ports whose forwarding has changed.
+    async fn delete_stale_host_flows(&mut self) {
         let now = self.applied.host_rules.host_udp_forwards();
         if now != self.forwarded {
             let before = std::mem::replace(&mut self.forwarded, now.clone());
             delete_host_connections(move || now.delete_stale_connections(&before)).await;
         }
-        Ok(())
     }
 
     /// Returns an error if the data path process does not respond, its TAP device is
@@ -138,8 +162,9 @@ impl DataPlane {
         self.kernel.check_tunnel_device().await?;
         // Always query both nftables watchers: a query resets the watcher, so a skipped watcher
         // would report an old change in the next check.
-        let [overlay_rules, host_rules] = self.watches.each_mut().map(RuleWatch::changed_externally);
-        if overlay_rules || host_rules {
+        let has_overlay_changed = self.overlay_watch.changed_externally();
+        let has_host_changed = self.host_watch.changed_externally();
+        if has_overlay_changed || has_host_changed {
             return Err(io::Error::other("another program has changed the nftables rules"));
         }
         Ok(())
@@ -201,6 +226,7 @@ pub(crate) fn assign_peer_indexes(
     }
 }
 
+/// Reads the saved peer indexes. Returns none if the file is missing or damaged.
 pub(crate) fn load_indexes(path: &Path) -> BTreeMap<NodeId, PeerIndex> {
     fs::read(path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
 }

@@ -1,14 +1,5 @@
-//! The overlay networks of a cluster: encrypted networks between containers on different nodes,
-//! virtual IPs of services, the routing mesh for published ports, and DNS for services and
-//! containers.
-//!
-//! The managers stream the network state (networks, peers, services, tasks and containers) to each
-//! node. [`Overlay`] configures the kernel and the data path accordingly, and reports which
-//! revision is applied. Interfaces, routes and rules are in a network namespace of their own, the
-//! *overlay namespace*. The data path process, or *data path*, runs separately from the
-//! daemon ([`data_path_main`]), so that packets continue to flow while the daemon restarts.
-//!
-//! This crate does not depend on Raft, and only knows the network namespaces of containers.
+#![doc = include_str!("../README.md")]
+#![warn(clippy::missing_errors_doc)]
 
 mod path;
 

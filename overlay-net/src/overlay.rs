@@ -56,7 +56,7 @@ pub struct OverlayConfig {
     /// UDP port of the tunnels.
     pub port: u16,
     /// Number of parallel packet queues for the encrypted tunnels, at most 8. Each queue has one
-    /// encryption and one decryption thread. Default: half the number of processors.
+    /// encryption and one decryption thread. Default: half the number of CPUs.
     pub queues: Option<NonZeroU8>,
     /// Whether the host only reaches the internet over IPv6.
     pub is_ipv6_only: bool,
@@ -105,10 +105,13 @@ pub struct NetworkObjectsUpdate {
     pub removed: Vec<NetworkObjectKey>,
 }
 
+/// The facts from which the configuration of this node is planned.
 #[derive(Default)]
 struct DesiredOverlayState {
+    /// The network state that the managers have announced.
     objects: BTreeMap<NetworkObjectKey, NetworkObject>,
     revision: u64,
+    /// The containers on this node that are attached to an overlay network, by their IDs.
     locals: BTreeMap<String, LocalContainer>,
     /// Number of containers that are being attached.
     attaching: usize,
@@ -143,6 +146,10 @@ impl std::fmt::Debug for Overlay {
 impl Overlay {
     /// Creates the overlay, and loads or generates the node's WireGuard keys. The namespace and the
     /// data path process are only created once a network is needed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the key file exists but cannot be read, or if new keys cannot be written. A damaged file is replaced.
     pub fn open(config: OverlayConfig) -> io::Result<Arc<Self>> {
         let keys = KeyRing::open(&config.keys)?;
         Ok(Arc::new(Self {
@@ -172,11 +179,20 @@ impl Overlay {
     }
 
     /// Begins to rotate the node's key now, without losing packets. Does nothing if rotation is disabled.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the key file cannot be written. The keys then stay unchanged.
     pub fn rotate_key(&self) -> io::Result<()> {
         if self.config.key_period.is_zero() { Ok(()) } else { self.change_keys(KeyRing::begin_rotation) }
     }
 
-    /// Gives the node's key up at once, because another host has it too. Packets are lost until the peers know the new key.
+    /// Replaces the node's key at once, because another host has the same key. Packets are lost until the peers know
+    /// the new key.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the key file cannot be written. The keys then stay unchanged.
     pub fn replace_key(&self) -> io::Result<()> {
         self.change_keys(KeyRing::replace)
     }
@@ -206,6 +222,7 @@ impl Overlay {
         }
     }
 
+    /// Returns the UDP port of the tunnels.
     #[must_use]
     pub const fn port(&self) -> u16 {
         self.config.port
@@ -243,8 +260,11 @@ impl Overlay {
         self.inputs.lock().expect("no thread panics while holding the lock")
     }
 
-    /// Returns the ports of the routing mesh that only take IPv4, so that the caller has to pass IPv6 clients on. They only
-    /// exist on an IPv6-only host, whose clients could otherwise not reach a server on `0.0.0.0`. `None` before the first update.
+    /// Returns a watch of the ports for which the caller must relay IPv6 clients to IPv4. It is `None` before the first
+    /// update.
+    ///
+    /// The list is empty unless the host only has IPv6. On such a host, clients could otherwise not reach a task that
+    /// listens on `0.0.0.0` through the routing mesh.
     #[must_use]
     pub fn relayed_ports(&self) -> watch::Receiver<Option<Vec<PortConfig>>> {
         self.relayed_ports.subscribe()
@@ -320,28 +340,40 @@ impl Overlay {
             inputs.objects.remove(key);
         }
         let objects = update.objects.into_iter().map(|object| with_ipv6_of_host(object, self.config.is_ipv6_only));
-        inputs.objects.extend(objects.map(|it| (it.key(), it)));
-        let services = inputs.objects.values().take_while(|_| self.config.is_ipv6_only);
-        let ports = services.flat_map(|object| match object {
-            NetworkObject::Service(service) => &service.ports[..],
-            _ => &[],
-        });
-        let relayed = Some(ports.filter(|port| is_relayed(port)).cloned().collect());
-        if relayed != *self.relayed_ports.borrow() {
-            self.relayed_ports.send_replace(relayed);
+        inputs.objects.extend(objects.map(|object| (object.key(), object)));
+        self.publish_relayed_ports(&inputs.objects);
+        self.publish_peers(&inputs.objects);
+        inputs.revision = update.revision;
+        drop(inputs);
+        self.announced_revision.send_replace(update.revision);
+        self.wakeup.notify_one();
+    }
+
+    /// Updates the watch of [`relayed_ports`](Self::relayed_ports), if they have changed.
+    fn publish_relayed_ports(&self, objects: &BTreeMap<NetworkObjectKey, NetworkObject>) {
+        let mut relayed = Vec::new();
+        if self.config.is_ipv6_only {
+            for object in objects.values() {
+                if let NetworkObject::Service(service) = object {
+                    relayed.extend(service.ports.iter().filter(|port| is_relayed(port)).cloned());
+                }
+            }
         }
-        // Peers have the lowest keys.
-        let peers = inputs.objects.values().map_while(|object| match object {
+        if self.relayed_ports.borrow().as_ref() != Some(&relayed) {
+            self.relayed_ports.send_replace(Some(relayed));
+        }
+    }
+
+    /// Updates the watch of [`peers`](Self::peers), if they have changed.
+    fn publish_peers(&self, objects: &BTreeMap<NetworkObjectKey, NetworkObject>) {
+        // Peers have the lowest keys, so stop at the first other object.
+        let peers = objects.values().map_while(|object| match object {
             NetworkObject::Peer(peer) => Some(peer),
             _ => None,
         });
         if !peers.clone().eq(self.peers.borrow().iter()) {
             self.peers.send_replace(peers.cloned().collect());
         }
-        inputs.revision = update.revision;
-        drop(inputs);
-        self.announced_revision.send_replace(update.revision);
-        self.wakeup.notify_one();
     }
 
     /// Applies changes until `stop` is cancelled, and repairs the configuration if other programs
@@ -381,7 +413,9 @@ impl Overlay {
         match audited {
             Ok(reports) => {
                 let has_new_mtu = data_plane.update_path_mtus(&reports);
-                !self.update_silent_nodes(&reports) && !has_new_mtu && data_plane.planner.is_some()
+                let has_new_backends = self.update_silent_nodes(&reports);
+                let was_interrupted = data_plane.planner.is_none();
+                !has_new_mtu && !has_new_backends && !was_interrupted
             }
             Err(error) => {
                 tracing::warn!(error = with_causes(&error), "repairing the overlay networks");
@@ -414,11 +448,12 @@ impl Overlay {
         has_changed
     }
 
+    /// Applies the latest network state, and publishes its revision as applied.
     async fn reconcile(&self) -> io::Result<()> {
         let mut data_plane = self.data_plane.lock().await;
         let was_set_up = data_plane.is_some();
         let revision = match self.apply(&mut data_plane).await {
-            // An update can notice the end of the data path process before the audit does.
+            // The data path process has ended, and the audit has not noticed yet. A second attempt starts a new one.
             Err(error) if was_set_up && matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof) => {
                 tracing::warn!(error = with_causes(&error), "repairing the overlay networks");
                 self.apply(&mut data_plane).await?
@@ -432,19 +467,26 @@ impl Overlay {
 
     /// Applies the latest network state and containers, and returns the revision.
     async fn apply(&self, data_plane: &mut Option<DataPlane>) -> io::Result<u64> {
-        let (is_needed, is_unused, address, revision) = {
+        let revision;
+        let address;
+        let has_networks;
+        let may_tear_down;
+        {
             let inputs = self.inputs();
-            let is_needed = inputs.objects.keys().any(|key| matches!(key, NetworkObjectKey::Network(_)));
-            let is_unused = inputs.revision > 0 && inputs.locals.is_empty() && inputs.attaching == 0;
-            (is_needed, is_unused, own_address(&inputs.objects, self.config.node), inputs.revision)
-        };
-        if !is_needed {
-            if is_unused {
+            revision = inputs.revision;
+            address = own_address(&inputs.objects, self.config.node);
+            has_networks = inputs.objects.keys().any(|key| matches!(key, NetworkObjectKey::Network(_)));
+            // At revision 0, no manager has answered since the daemon started. Existing networks may still be in use.
+            may_tear_down = revision > 0 && inputs.locals.is_empty() && inputs.attaching == 0;
+        }
+        if !has_networks {
+            if may_tear_down {
                 self.tear_down(data_plane).await?;
                 self.update_silent_nodes(&[]);
             }
             return Ok(revision);
         }
+
         let current = match data_plane {
             Some(current) => current,
             None => data_plane.insert(self.set_up(address).await?),
@@ -460,7 +502,8 @@ impl Overlay {
 
     /// Plans and applies the changes since the last call.
     async fn apply_changes(&self, data_plane: &mut DataPlane) -> io::Result<()> {
-        // Without its planner, the data plane applies everything again if this future is dropped.
+        // Only put the planner back at the end. If this future is dropped half-way, the next call then finds no planner,
+        // and applies everything again.
         let planner = data_plane.planner.take();
         let keys = self.keys().keys().to_vec();
         let is_fresh = planner.is_none();
@@ -501,6 +544,7 @@ impl Overlay {
         Ok(())
     }
 
+    /// Creates the overlay namespace and starts the data path process, or takes over those of an earlier daemon.
     async fn set_up(&self, address: Option<IpAddr>) -> io::Result<DataPlane> {
         fs::create_dir_all(&self.config.run_dir)?;
         let netns = self.netns_path();
@@ -546,6 +590,10 @@ impl Overlay {
     }
 
     /// Deletes all overlay networks from this node, because it leaves the cluster.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`remove`].
     pub async fn close(&self) -> io::Result<()> {
         let mut data_plane = self.data_plane.lock().await;
         {
@@ -557,6 +605,16 @@ impl Overlay {
 
     /// Attaches a container to its networks. Skips networks that the container has already joined.
     /// Returns the address to which the host has to forward the container's published ports.
+    ///
+    /// # Errors
+    ///
+    /// Fails with [`io::ErrorKind::TimedOut`] if the managers do not announce all of the container's networks within 30
+    /// s. Also fails if:
+    ///
+    /// - one of the networks is removed in the meantime;
+    /// - the container's network namespace cannot be opened;
+    /// - the data path process cannot start, for example because its UDP port is in use;
+    /// - the kernel refuses an interface, a route or a rule.
     pub async fn attach(&self, container: &str, settings: &ContainerNetworkConfig) -> io::Result<Ipv4Addr> {
         tokio::time::timeout(ANNOUNCEMENT_TIMEOUT, self.wait_for_networks(settings)).await.map_err(|_| {
             io::Error::new(
@@ -569,6 +627,8 @@ impl Overlay {
         let netns = Netns::open(&settings.netns)?;
         let endpoints = endpoints(&self.inputs().objects, &settings.addresses, mtu_bytes)
             .ok_or_else(|| io::Error::other("one of the container's networks has just been removed"))?;
+
+        // Create a veth pair for each network that the container has not joined yet. Undo that after an error.
         let attached = self.inputs().locals.get(container).map(|local| local.addresses.clone()).unwrap_or_default();
         let is_new =
             |endpoint: &&ContainerInterfaceConfig| !attached.iter().any(|interface| interface.link == endpoint.link);
@@ -581,6 +641,8 @@ impl Overlay {
             self.delete_links(container, new.iter().map(|endpoint| endpoint.link)).await?;
             return Err(error);
         }
+
+        // Apply the container's rules and DNS before returning, so that its first packet is not lost.
         self.inputs().locals.insert(container.to_owned(), settings.local());
         self.apply(&mut *self.data_plane.lock().await).await?;
         Ok(OVERLAY_ADDRESS)
@@ -628,6 +690,10 @@ impl Overlay {
     }
 
     /// Detaches a container from all its networks. Does nothing if it is not attached.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the kernel refuses to delete one of the container's veth pairs.
     pub async fn detach(&self, container: &str) -> io::Result<()> {
         let Some(local) = self.inputs().locals.remove(container) else { return Ok(()) };
         self.delete_links(container, local.addresses.iter().map(|interface| interface.link)).await
@@ -635,16 +701,21 @@ impl Overlay {
 
     /// Detaches a running container from one network, and stops resolving the names of this network
     /// for it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the kernel refuses to delete the veth pair, or if the kernel or the data path process does not accept
+    /// the new configuration. [`run`](Self::run) retries the configuration.
     pub async fn disconnect(&self, container: &str, network: NetworkId) -> io::Result<()> {
         let links: Vec<u32> = {
             let mut inputs = self.inputs();
             let Some(local) = inputs.locals.get_mut(container) else { return Ok(()) };
-            let (removed, left) = local.addresses.iter().partition(|interface| interface.network == network);
+            let (removed, left): (Vec<NetworkAddress>, _) =
+                local.addresses.iter().partition(|interface| interface.network == network);
             local.addresses = left;
             if local.addresses.is_empty() {
                 inputs.locals.remove(container);
             }
-            let removed: Vec<NetworkAddress> = removed;
             removed.iter().map(|interface| interface.link).collect()
         };
         self.delete_links(container, links.into_iter()).await?;
@@ -724,6 +795,11 @@ fn with_ipv6_of_host(object: NetworkObject, is_ipv6_only: bool) -> NetworkObject
 
 /// Deletes all overlay networking resources from this host. Idempotent. Must not be called while a
 /// daemon uses `run_dir`.
+///
+/// # Errors
+///
+/// Fails if the kernel refuses to delete the overlay namespace, its link to the host, or the host's nftables tables.
+/// This needs root.
 pub async fn remove(run_dir: &Path) -> io::Result<()> {
     let socket = run_dir.join("datapath.sock");
     terminate_process(&socket).await;

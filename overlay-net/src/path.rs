@@ -1,13 +1,22 @@
 //! The data path process. It owns the tunnel device and the tunnels to other nodes, and serves DNS
 //! to containers. The daemon configures it over a Unix socket. It continues to run while the daemon
 //! restarts, so that packets keep flowing.
+//!
+//! Each packet takes these steps, which [`queue`] connects:
+//!
+//! ```text
+//! out:  TAP device ▶ choose the peer ▶ split ▶ encrypt ▶ batch ▶ UDP socket
+//! in:   UDP socket ▶ decrypt ▶ check the source address ▶ merge ▶ TAP device
+//! ```
 
 mod batch_socket;
 pub(crate) mod batches;
+mod checksum;
 pub(crate) mod client;
 mod control;
 mod fit;
 mod frame;
+mod headers;
 mod merge;
 pub(crate) mod message;
 pub(crate) mod mtu;
@@ -50,15 +59,15 @@ pub(crate) struct DataPathConfig {
     /// Path of the Unix socket on which the data path process accepts the daemon's connection.
     pub(crate) socket: PathBuf,
     pub(crate) port: u16,
-    /// Number of parallel queues of the tunnel device. `None` uses half the number of processors.
+    /// Number of parallel queues of the tunnel device. `None` uses half the number of CPUs.
     pub(crate) queues: Option<NonZeroU8>,
 }
 
-/// Returns the default number of queues: half the number of processors, because each queue has two
+/// Returns the default number of queues: half the number of CPUs, because each queue has two
 /// threads.
 fn default_queues() -> u8 {
-    let processors = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
-    u8::try_from(processors / 2).unwrap_or(u8::MAX).clamp(1, DATA_PATH_QUEUES_MAX)
+    let cpus = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
+    u8::try_from(cpus / 2).unwrap_or(u8::MAX).clamp(1, DATA_PATH_QUEUES_MAX)
 }
 
 /// Runs the data path process (`skep datapath FILE`) until it is terminated, and returns its exit
@@ -85,6 +94,8 @@ async fn run(config: &Path) -> io::Result<()> {
     // Leave the daemon's session by starting a new one. This fails if the process is already a
     // session leader, which is fine.
     let _ = nix::unistd::setsid();
+
+    // Start the threads that forward packets. They drop all packets until the daemon has sent the peers.
     let queues = config.queues.map_or_else(default_queues, NonZeroU8::get).min(DATA_PATH_QUEUES_MAX);
     let tunnels = Tunnels::listen(config.port, queues).map_err(|error| {
         io::Error::new(error.kind(), format!("cannot use UDP port {} for overlay networks: {error}", config.port))
@@ -95,6 +106,8 @@ async fn run(config: &Path) -> io::Result<()> {
         TapQueue { number, tap, tunnels: tunnels.clone() }.start()?;
     }
     tunnels.start()?;
+
+    // Serve the daemon, one connection at a time. An earlier process may have left its socket behind.
     match fs::remove_file(&config.socket) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -143,12 +156,15 @@ impl DataPath {
                     self.state = *state;
                     self.apply().await;
                 }
-                DataPathRequest::Change(change) => match change.only_names().filter(|_| !self.lacks_name_server) {
-                    Some(names) => {
-                        names.iter().for_each(|(key, names)| self.names.change(key, |zone| names.apply_to(zone)));
+                DataPathRequest::Change(change) => match change.only_names() {
+                    // Only DNS records have changed, so the tunnels and the name servers can stay.
+                    Some(zones) if !self.lacks_name_server => {
+                        for (key, names) in zones.iter() {
+                            self.names.change(key, |zone| names.apply_to(zone));
+                        }
                         self.state.apply(*change);
                     }
-                    None => {
+                    Some(_) | None => {
                         self.state.apply(*change);
                         self.apply().await;
                     }
@@ -162,6 +178,7 @@ impl DataPath {
         Ok(())
     }
 
+    /// Makes the tunnels and the name servers match `self.state`.
     async fn apply(&mut self) {
         self.tunnels.replace_peers(&self.state);
         let failed = self.names.update(&self.state.zones, &self.state.dns_servers).await;

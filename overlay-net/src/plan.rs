@@ -1,5 +1,10 @@
 //! Computes this node's desired tunnels, nftables rules and DNS records from the cluster's network
 //! state and the local containers. This module performs no I/O.
+//!
+//! [`plan`] is the entry point. [`rules`](crate::rules) has the fixed nftables rules, and explains the sets that this
+//! module fills.
+
+mod dns;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -7,24 +12,22 @@ use std::path::PathBuf;
 
 use skep_host_net::EGRESS_PREFIX;
 use skep_host_net::allowed_clients;
-use skep_host_net::nftables::{Chain, DnatTarget, Family, Table, Value};
+use skep_host_net::nftables::{DnatTarget, Family, Table, Value};
 use skep_model::overlay::{
     NetworkObject, NetworkObjectKey, OverlayAttachment, OverlayNetwork, OverlayService, OverlayTask, Peer,
     ServiceNetwork, best_ranked, cut_off,
 };
 use skep_model::port::{PortConfig, Protocol};
 use skep_model::target::{Frontend, Targets};
-use skep_model::{
-    AttachmentId, IpSubnet, NetworkId, NodeId, OverlayIpv6, Owner, SecretBytes, ServiceId, SubnetV6, TaskId,
-};
-use skep_name_server::{Group, Zone};
+use skep_model::{AttachmentId, IpSubnet, NetworkId, NodeId, OverlayIpv6, SecretBytes, ServiceId, SubnetV6, TaskId};
+use skep_name_server::Zone;
 
 use crate::fast_path_state::{FastPathState, PeerTransport};
 use crate::kernel::links::{NetworkAddress, link_name};
 use crate::kernel::mtu::OVERHEAD_BYTES;
 use crate::kernel::vxlan::{self, VxlanPeer, VxlanState};
 use crate::map_changes::replace;
-use crate::path::message::{ContainerDns, DataPathState, DnsZoneKey, PeerConfig, PeerIndex};
+use crate::path::message::{DataPathState, PeerConfig, PeerIndex};
 use crate::path::peers::mac;
 use crate::rules::{DualStackTables, distribute, host_table, overlay_table, protocol, subnet};
 
@@ -74,7 +77,9 @@ impl DataPlaneConfig {
         replace(&mut self.fast_path.remotes, &before.fast_path.remotes, &after.fast_path.remotes);
         self.overlay_rules.replace_parts(&before.overlay_rules, &after.overlay_rules);
         self.host_rules.replace_parts(&before.host_rules, &after.host_rules);
-        before.live_addresses.iter().for_each(|address| _ = self.live_addresses.remove(address));
+        for address in &before.live_addresses {
+            self.live_addresses.remove(address);
+        }
         self.live_addresses.extend(&after.live_addresses);
         self.cut_off.retain(|address| !before.cut_off.contains(address));
         self.cut_off.extend(&after.cut_off);
@@ -120,6 +125,7 @@ pub(crate) struct Mtus {
 }
 
 impl DataPlaneInputs<'_> {
+    /// Returns whether this plan covers a part. A complete plan does not call `part`.
     fn includes(&self, part: impl FnOnce() -> Part) -> bool {
         self.parts.is_none_or(|parts| parts.contains(&part()))
     }
@@ -134,14 +140,20 @@ impl DataPlaneInputs<'_> {
         self.best_tasks(|task| task.standing(self.avoided))
     }
 
+    /// Returns the tasks with the lowest `rank` among those that can serve, for each service and network.
     fn best_tasks<R: Ord + Copy>(&self, rank: impl Fn(&OverlayTask) -> R) -> Backends {
         let cut_off = cut_off(self.tasks(), self.avoided);
-        let addresses = self.tasks().filter(|task| !cut_off.contains(&task.id)).flat_map(|task| {
+        let mut candidates = Vec::new();
+        for task in self.tasks().filter(|task| !cut_off.contains(&task.id)) {
             let rank = rank(task);
-            let served = task.addresses.iter().filter(|(network, _)| task.can_serve(*network, self.avoided));
-            served.map(move |&(network, address)| ((task.service, network), rank, address))
-        });
-        best_ranked(addresses).into_iter().map(|(key, all)| (key, all.into_iter().collect())).collect()
+            for &(network, address) in &task.addresses {
+                if task.can_serve(network, self.avoided) {
+                    candidates.push(((task.service, network), rank, address));
+                }
+            }
+        }
+        let best = best_ranked(candidates.into_iter());
+        best.into_iter().map(|(key, addresses)| (key, addresses.into_iter().collect())).collect()
     }
 
     fn cut_off_addresses(&self) -> BTreeSet<IpAddr> {
@@ -157,11 +169,12 @@ impl DataPlaneInputs<'_> {
         let mut addresses = BTreeSet::new();
         for &(network, address) in self.tasks().filter(|task| is_wanted(task)).flat_map(|task| &task.addresses) {
             let Some(network) = self.network(network) else { continue };
-            addresses.extend(for_each_family(network, |family, network| address_in(family, network, address)));
+            addresses.extend(both_addresses(network, address));
         }
         addresses
     }
 
+    /// Returns the tasks whose ports differ from those in their service's current spec, such as old tasks in an update.
     fn own_targets(&self, ingress: NetworkId) -> OwnTargets<'_> {
         let mut all = OwnTargets::new();
         for task in self.tasks().filter(|task| !task.own_targets.is_empty()) {
@@ -169,25 +182,6 @@ impl DataPlaneInputs<'_> {
                 all.insert((task.service, address), &task.own_targets);
             }
         }
-        all
-    }
-
-    /// Returns the services, tasks and containers of each network.
-    fn members(&self) -> BTreeMap<NetworkId, Members<'_>> {
-        let mut all: BTreeMap<NetworkId, Members<'_>> = BTreeMap::new();
-        for service in self.services() {
-            service
-                .networks
-                .iter()
-                .for_each(|joined| all.entry(joined.network).or_default().services.push((service, joined)));
-        }
-        for task in self.tasks() {
-            task.addresses
-                .iter()
-                .for_each(|&(network, address)| all.entry(network).or_default().tasks.push((task, address)));
-        }
-        self.attachments()
-            .for_each(|attachment| all.entry(attachment.network).or_default().attachments.push(attachment));
         all
     }
 
@@ -244,7 +238,9 @@ impl DataPlaneInputs<'_> {
         let id = AttachmentId::from_u128;
         self.range(NetworkObjectKey::Attachment(id(0)), NetworkObjectKey::Attachment(id(u128::MAX))).filter_map(
             |object| match object {
-                NetworkObject::Attachment(it) if self.includes(|| Part::Attachment(it.id)) => Some(it),
+                NetworkObject::Attachment(attachment) if self.includes(|| Part::Attachment(attachment.id)) => {
+                    Some(attachment)
+                }
                 _ => None,
             },
         )
@@ -257,15 +253,14 @@ impl DataPlaneInputs<'_> {
     /// Returns every address of a task or container, with its node and network.
     fn container_addresses(&self) -> impl Iterator<Item = (NodeId, &OverlayNetwork, IpAddr)> {
         let tasks = self.tasks().flat_map(|task| task.addresses.iter().map(|&(id, address)| (task.node, id, address)));
-        let addresses =
-            tasks.chain(self.attachments().map(|attachment| (attachment.node, attachment.network, attachment.address)));
-        addresses.filter_map(|(node, id, address)| Some((node, self.network(id)?, address))).flat_map(
-            |(node, network, address)| {
-                [Family::V4, Family::V6]
-                    .into_iter()
-                    .filter_map(move |family| Some((node, network, address_in(family, network, address)?)))
-            },
-        )
+        let attachments =
+            self.attachments().map(|attachment| (attachment.node, attachment.network, attachment.address));
+        let mut all = Vec::new();
+        for (node, id, ipv4) in tasks.chain(attachments) {
+            let Some(network) = self.network(id) else { continue };
+            all.extend(both_addresses(network, ipv4).map(|address| (node, network, address)));
+        }
+        all.into_iter()
     }
 
     fn network(&self, id: NetworkId) -> Option<&OverlayNetwork> {
@@ -274,14 +269,6 @@ impl DataPlaneInputs<'_> {
             _ => None,
         }
     }
-}
-
-/// The objects in one network.
-#[derive(Default)]
-struct Members<'a> {
-    services: Vec<(&'a OverlayService, &'a ServiceNetwork)>,
-    tasks: Vec<(&'a OverlayTask, Ipv4Addr)>,
-    attachments: Vec<&'a OverlayAttachment>,
 }
 
 /// Returns the address at which other nodes reach the data path of the node `own`.
@@ -320,6 +307,11 @@ fn address_in(family: Family, network: &OverlayNetwork, host: Ipv4Addr) -> Optio
     }
 }
 
+/// Returns the IPv4 address `host`, and the same container's IPv6 address if the network has IPv6.
+fn both_addresses(network: &OverlayNetwork, host: Ipv4Addr) -> impl Iterator<Item = IpAddr> {
+    for_each_family(network, move |family, network| address_in(family, network, host))
+}
+
 fn subnet_in(family: Family, network: &OverlayNetwork) -> Option<IpSubnet> {
     match family {
         Family::V4 => Some(IpSubnet::V4(network.subnet)),
@@ -348,10 +340,11 @@ pub(crate) type Backends = BTreeMap<(ServiceId, NetworkId), BTreeSet<Ipv4Addr>>;
 /// The [`OverlayTask::own_targets`] of the tasks that have any, by service and address in the ingress network.
 type OwnTargets<'a> = BTreeMap<(ServiceId, Ipv4Addr), &'a Targets>;
 
+/// Returns the configuration that this node should have.
 pub(crate) fn plan(input: &DataPlaneInputs<'_>) -> DataPlaneConfig {
     let backends = input.backends();
     let live_addresses = input.container_addresses().map(|(_, _, address)| address).collect();
-    let v6 = input.networks().any(|network| network.v6.is_some());
+    let has_ipv6 = input.networks().any(|network| network.v6.is_some());
     let vxlan = vxlan_state(input);
     DataPlaneConfig {
         path: data_path_state(input),
@@ -359,11 +352,11 @@ pub(crate) fn plan(input: &DataPlaneInputs<'_>) -> DataPlaneConfig {
         vxlan,
         overlay_rules: DualStackTables {
             v4: overlay_rules(input, &backends, Family::V4),
-            v6: v6.then(|| overlay_rules(input, &backends, Family::V6)),
+            v6: has_ipv6.then(|| overlay_rules(input, &backends, Family::V6)),
         },
         host_rules: DualStackTables {
             v4: host_rules(input, Family::V4),
-            v6: v6.then(|| host_rules(input, Family::V6)),
+            v6: has_ipv6.then(|| host_rules(input, Family::V6)),
         },
         live_addresses,
         cut_off: input.cut_off_addresses(),
@@ -371,120 +364,129 @@ pub(crate) fn plan(input: &DataPlaneInputs<'_>) -> DataPlaneConfig {
     }
 }
 
+/// Returns the configuration of the data path process: its tunnels, the addresses behind them, and DNS.
 fn data_path_state(input: &DataPlaneInputs<'_>) -> DataPathState {
-    let listed = input.listed_tasks();
-    let mut members = input.members();
-    let path_mtu_bytes_max = u16::try_from(input.mtus.overlay_bytes + OVERHEAD_BYTES).unwrap_or(u16::MAX);
-    let peers = input.peers().take_while(|_| input.parts.is_none()).map(|(index, peer, endpoint)| {
-        (index, PeerConfig { node: peer.node, keys: peer.keys.clone(), endpoint, path_mtu_bytes_max })
-    });
-    // Unencrypted networks also use the tunnel to a peer if the path is too small for VXLAN.
-    let remote = input.container_addresses().filter(|(node, ..)| *node != input.own);
-    let zones = input.networks().filter(|network| !network.ingress);
-    DataPathState {
-        keys: input.keys.to_vec(),
-        peers: peers.collect(),
-        addresses: remote.filter_map(|(node, _, address)| Some((address, *input.indexes.get(&node)?))).collect(),
-        subnets: input.networks().flat_map(|network| for_each_family(network, subnet_in)).collect(),
-        gateways: input.networks().flat_map(|network| for_each_family(network, gateway_in)).collect(),
-        ingress: input
-            .networks()
-            .filter(|network| network.ingress)
-            .flat_map(|network| for_each_family(network, subnet_in))
-            .collect(),
-        zones: zones
-            .map(|network| {
-                (
-                    DnsZoneKey::Network(network.id),
-                    zone(network, &members.remove(&network.id).unwrap_or_default(), &listed),
-                )
-            })
-            .chain(input.containers().filter_map(|(id, local)| local_zone(id, local)))
-            .collect(),
-        dns_servers: input.containers().map(|(id, local)| (id.clone(), container_dns(input, id, local))).collect(),
-    }
-}
+    let mut state = DataPathState { keys: input.keys.to_vec(), zones: dns::zones(input), ..DataPathState::default() };
 
-/// Returns the DNS zone of a container's non-overlay networks, or `None` if the zone is empty.
-fn local_zone(id: &str, local: &LocalContainer) -> Option<(DnsZoneKey, Zone)> {
-    let has_names = local.local_names != Zone::default();
-    has_names.then(|| (DnsZoneKey::Container(id.to_owned()), local.local_names.clone()))
-}
-
-fn container_dns(input: &DataPlaneInputs<'_>, id: &str, local: &LocalContainer) -> ContainerDns {
-    let joined = || local.addresses.iter().filter_map(|interface| input.network(interface.network));
-    let networks = joined().filter(|network| !network.ingress).map(|network| DnsZoneKey::Network(network.id));
-    ContainerDns {
-        netns: local.netns.clone(),
-        networks: networks.chain(local_zone(id, local).map(|(key, _)| key)).collect(),
-        addresses: local.addresses.iter().map(|interface| interface.address).collect(),
-        forward: !local.is_default_route || joined().any(|network| !network.internal),
-        resolvers: local.resolvers.clone(),
+    // A change of the peers always leads to a complete plan, so partial plans leave them out.
+    if input.parts.is_none() {
+        let path_mtu_bytes_max = u16::try_from(input.mtus.overlay_bytes + OVERHEAD_BYTES).unwrap_or(u16::MAX);
+        for (index, peer, endpoint) in input.peers() {
+            state
+                .peers
+                .insert(index, PeerConfig { node: peer.node, keys: peer.keys.clone(), endpoint, path_mtu_bytes_max });
+        }
     }
+
+    // Include unencrypted networks: they also use the tunnel to a peer if the path is too small for VXLAN.
+    for (node, _, address) in input.container_addresses() {
+        if node != input.own
+            && let Some(&index) = input.indexes.get(&node)
+        {
+            state.addresses.insert(address, index);
+        }
+    }
+
+    for network in input.networks() {
+        state.subnets.extend(for_each_family(network, subnet_in));
+        state.gateways.extend(for_each_family(network, gateway_in));
+        if network.ingress {
+            state.ingress.extend(for_each_family(network, subnet_in));
+        }
+    }
+    for (id, local) in input.containers() {
+        state.dns_servers.insert(id.clone(), dns::container_dns(input, id, local));
+    }
+    state
 }
 
 /// Returns the nftables table of the overlay namespace for one address family.
 fn overlay_rules(input: &DataPlaneInputs<'_>, backends: &Backends, family: Family) -> Table {
     let mut rules = overlay_table(family);
     for network in input.networks() {
-        let Some(subnet) = subnet_in(family, network).map(subnet) else { continue };
-        // All services with published ports are in the ingress network, so it must not connect them.
-        if !network.ingress {
-            rules.insert("same_network", [subnet.clone(), subnet.clone()]);
-        }
-        if !network.encrypted {
-            rules.insert("unencrypted", [subnet.clone()]);
-        }
-        if network.ingress {
-            rules.insert("ingress_subnets", [subnet.clone()]);
-            if !network.encrypted {
-                rules.insert("unencrypted_ingress", [subnet.clone()]);
-            }
-        }
-        if !network.internal {
-            rules.insert("egress_subnets", [subnet.clone()]);
-        }
+        add_network(&mut rules, network);
     }
-    for address in input.lost_addresses().into_iter().filter(|address| address.is_ipv6() == (family == Family::V6)) {
-        rules.insert("lost", [address.into()]);
+    for address in input.lost_addresses() {
+        if address.is_ipv6() == (family == Family::V6) {
+            rules.insert("lost", [address.into()]);
+        }
     }
     for (id, local) in input.containers() {
         local_rules(input, &mut rules, id, local);
     }
-    for (&node, &index) in input.indexes.iter().take_while(|_| input.parts.is_none()) {
-        rules.map("peer_of", [Value::Mac(mac(index))], Value::Mark(index.into()));
-        rules.map("peer_of", [Value::Mac(vxlan::mac(node))], Value::Mark(vxlan::mark(index)));
-    }
-    let ingress = input.networks().find(|network| network.ingress);
-    // Only this node's proxy may open connections within the ingress network.
-    for proxy in input.attachments().filter(|attachment| attachment.node == input.own && family == Family::V4) {
-        if ingress.is_some_and(|ingress| ingress.id == proxy.network) {
-            rules.insert("proxies", [IpAddr::V4(proxy.address).into()]);
+
+    // A change of the peers always leads to a complete plan, so partial plans leave them out.
+    if input.parts.is_none() {
+        for (&node, &index) in input.indexes {
+            rules.map("peer_of", [Value::Mac(mac(index))], Value::Mark(index.into()));
+            rules.map("peer_of", [Value::Mac(vxlan::mac(node))], Value::Mark(vxlan::mark(index)));
         }
     }
-    let mut own_tasks: BTreeMap<ServiceId, Vec<&OverlayTask>> = BTreeMap::new();
-    input
-        .tasks()
-        .filter(|task| task.node == input.own)
-        .for_each(|task| own_tasks.entry(task.service).or_default().push(task));
-    let own_targets = ingress.map(|ingress| input.own_targets(ingress.id)).unwrap_or_default();
-    // The only replica of a service with a fixed address has that address itself. Packets then need no translation.
+
+    add_vips(input, &mut rules, backends);
+    if let Some(ingress) = input.networks().find(|network| network.ingress) {
+        add_ingress(input, &mut rules, ingress, backends);
+    }
+    rules
+}
+
+/// Adds a network's subnet to the sets that say where its packets may go.
+fn add_network(rules: &mut Table, network: &OverlayNetwork) {
+    let Some(subnet) = subnet_in(rules.family, network).map(subnet) else { return };
+    if network.ingress {
+        // All services with published ports are in this network, so it must not connect them to each other.
+        rules.insert("ingress_subnets", [subnet.clone()]);
+    } else {
+        rules.insert("same_network", [subnet.clone(), subnet.clone()]);
+    }
+    if !network.encrypted {
+        rules.insert("unencrypted", [subnet.clone()]);
+        if network.ingress {
+            rules.insert("unencrypted_ingress", [subnet.clone()]);
+        }
+    }
+    if !network.internal {
+        rules.insert("egress_subnets", [subnet]);
+    }
+}
+
+/// Adds the rules that translate each VIP to the address of a task.
+fn add_vips(input: &DataPlaneInputs<'_>, rules: &mut Table, backends: &Backends) {
+    let mut local_tasks: BTreeMap<ServiceId, Vec<&OverlayTask>> = BTreeMap::new();
+    for task in input.tasks().filter(|task| task.node == input.own) {
+        local_tasks.entry(task.service).or_default().push(task);
+    }
     let task_addresses: BTreeSet<_> = input.tasks().flat_map(|task| &task.addresses).collect();
+
     for service in input.services() {
         for joined in &service.networks {
+            // The only replica of a service with a fixed address has the VIP itself, so packets need no translation.
             if joined.vip.is_some_and(|vip| task_addresses.contains(&(joined.network, vip))) {
                 continue;
             }
-            add_vip(input, &mut rules, service, joined, backends);
-            for task in own_tasks.get(&service.id).into_iter().flatten() {
-                add_own_vip(input, &mut rules, task, joined);
+            add_vip(input, rules, service, joined, backends);
+            for task in local_tasks.get(&service.id).into_iter().flatten() {
+                add_own_vip(input, rules, task, joined);
             }
         }
-        if let Some(ingress) = ingress {
-            add_service_ports(&mut rules, ingress, service, backends, &own_targets);
+    }
+}
+
+/// Adds the rules that lead into the ingress network: for this node's proxy, and for the routing mesh.
+fn add_ingress(input: &DataPlaneInputs<'_>, rules: &mut Table, ingress: &OverlayNetwork, backends: &Backends) {
+    // The only attachment of this node in the ingress network is its proxy, which connects to tasks over IPv4.
+    if rules.family == Family::V4 {
+        for attachment in input.attachments() {
+            if attachment.node == input.own && attachment.network == ingress.id {
+                rules.insert("proxies", [IpAddr::V4(attachment.address).into()]);
+            }
         }
     }
-    rules
+
+    let own_targets = input.own_targets(ingress.id);
+    for service in input.services() {
+        add_service_ports(rules, ingress, service, backends, &own_targets);
+    }
 }
 
 /// Adds the rules for a container on this node.
@@ -505,10 +507,13 @@ fn local_rules(input: &DataPlaneInputs<'_>, rules: &mut Table, id: &str, local: 
             rules.map("gateway_of", [address.into()], gateway.into());
         }
     }
+
+    // Published ports lead to the container's first address of this family.
     let Some((_, address)) = local.addresses.iter().find_map(own) else { return };
     add_container_ports(rules, address, &local.ports);
 }
 
+/// Adds the rules that distribute the connections to a service's VIP in one network.
 fn add_vip(
     input: &DataPlaneInputs<'_>,
     rules: &mut Table,
@@ -517,13 +522,18 @@ fn add_vip(
     backends: &Backends,
 ) {
     let Some(network) = input.network(joined.network) else { return };
-    let no_tasks = BTreeSet::new();
-    let backend_ips = backends.get(&(service.id, joined.network)).unwrap_or(&no_tasks);
-    let Some((vip, name, chain)) = vip_chain(rules.family, network, joined, backend_ips) else { return };
+    let family = rules.family;
+    let Some(vip) = joined.vip.and_then(|vip| address_in(family, network, vip)) else { return };
+    // Without backends, this entry alone makes the rules refuse connections at once.
     rules.insert("vips", [vip.into()]);
-    if let Some(chain) = chain {
+
+    let hosts = backends.get(&(service.id, joined.network)).into_iter().flatten();
+    let addresses = hosts.filter_map(|&host| address_in(family, network, host));
+    let targets: Vec<_> = addresses.map(|address| DnatTarget { address, port: None }).collect();
+    if !targets.is_empty() {
+        let name = format!("vip-{vip}").replace(['.', ':'], "-");
         rules.map("vip_chains", [vip.into()], Value::Goto(name.clone()));
-        rules.chains.insert(name, chain);
+        rules.chains.insert(name, distribute(None, targets));
     }
 }
 
@@ -540,30 +550,15 @@ fn add_own_vip(input: &DataPlaneInputs<'_>, rules: &mut Table, task: &OverlayTas
     rules.chains.insert(name, distribute(None, vec![DnatTarget { address, port: None }]));
 }
 
-/// Builds the nftables chain that load-balances a service's VIP, and returns `(VIP, name, chain)`.
-/// The chain is `None` if the service has no backends.
-///
-/// Returns `None` if the service has no VIP in the address family `family`.
-fn vip_chain(
-    family: Family,
-    network: &OverlayNetwork,
-    joined: &ServiceNetwork,
-    backend_ips: &BTreeSet<Ipv4Addr>,
-) -> Option<(IpAddr, String, Option<Chain>)> {
-    let vip = joined.vip.and_then(|vip| address_in(family, network, vip))?;
-    let targets = backend_ips.iter().filter_map(|&host| address_in(family, network, host));
-    let targets: Vec<_> = targets.map(|address| DnatTarget { address, port: None }).collect();
-    let name = format!("vip-{vip}").replace(['.', ':'], "-");
-    Some((vip, name, (!targets.is_empty()).then(|| distribute(None, targets))))
-}
-
+/// Returns the configuration of the VXLAN device, and which remote addresses of unencrypted networks use it.
 fn vxlan_state(input: &DataPlaneInputs<'_>) -> VxlanState {
     if input.networks().all(|network| network.encrypted) {
         return VxlanState::default();
     }
     let over_ipv6 = own_address(input.objects, input.own).is_some_and(|own| own.is_ipv6());
     let mtu_bytes = input.mtus.overlay_bytes;
-    // The kernel cannot split packets for VXLAN without ICMP, so larger ones take the tunnel.
+    // VXLAN relies on ICMP to learn that a path is too small, and many networks drop ICMP. So a network whose packets
+    // may exceed the measured path MTU uses the tunnel, which splits them.
     let fits = |node, host, bytes| {
         input.mtus.path_bytes.get(&node).is_none_or(|&path_bytes| bytes <= vxlan::packet_bytes_max(host, path_bytes))
     };
@@ -574,21 +569,28 @@ fn vxlan_state(input: &DataPlaneInputs<'_>) -> VxlanState {
         (index, VxlanPeer { mac: vxlan::mac(peer.node), host, fits: fits(peer.node, host, mtu_bytes) })
     });
     let peers: BTreeMap<PeerIndex, VxlanPeer> = peers.collect();
-    let remote = input.container_addresses().filter(|(node, network, _)| *node != input.own && !network.encrypted);
-    let addresses = remote.filter_map(|(node, network, address)| {
-        let index = *input.indexes.get(&node)?;
-        // The packets of outside clients are not limited by the MTU option of the ingress network.
-        let bytes = network.mtu_bytes.filter(|_| !network.ingress).map_or(mtu_bytes, |bytes| bytes.min(mtu_bytes));
-        let is_direct = peers.get(&index).is_some_and(|peer| fits(node, peer.host, bytes));
-        Some((address, if is_direct { PeerTransport::Vxlan(index) } else { PeerTransport::Tunnel }))
-    });
+
+    let mut addresses = BTreeMap::new();
+    for (node, network, address) in input.container_addresses() {
+        if node == input.own || network.encrypted {
+            continue;
+        }
+        let Some(&index) = input.indexes.get(&node) else { continue };
+        let packet_bytes_max = match network.mtu_bytes {
+            // The MTU option of the ingress network does not limit the packets of outside clients.
+            Some(bytes) if !network.ingress => bytes.min(mtu_bytes),
+            Some(_) | None => mtu_bytes,
+        };
+        let is_direct = peers.get(&index).is_some_and(|peer| fits(node, peer.host, packet_bytes_max));
+        addresses.insert(address, if is_direct { PeerTransport::Vxlan(index) } else { PeerTransport::Tunnel });
+    }
     VxlanState {
         needed: true,
         over_ipv6,
         port: input.port + 1,
         mtu_bytes,
         own_mac: vxlan::mac(input.own),
-        addresses: addresses.collect(),
+        addresses,
         peers,
     }
 }
@@ -598,134 +600,33 @@ fn vxlan_state(input: &DataPlaneInputs<'_>) -> VxlanState {
 /// Excludes the ingress network, whose replies need nftables to find their return route.
 fn fast_path_state(input: &DataPlaneInputs<'_>, vxlan: &VxlanState) -> FastPathState {
     let mut state = FastPathState::default();
-    for (id, interface) in
-        input.containers().flat_map(|(id, local)| local.addresses.iter().map(move |interface| (id, interface)))
-    {
-        let Some(network) = input.network(interface.network).filter(|network| !network.ingress) else { continue };
-        for address in
-            [Family::V4, Family::V6].into_iter().filter_map(|family| address_in(family, network, interface.address))
-        {
-            state.locals.insert((link_name(id, interface.link), address), network.id);
+    for (id, local) in input.containers() {
+        for interface in &local.addresses {
+            let Some(network) = input.network(interface.network).filter(|network| !network.ingress) else { continue };
+            for address in both_addresses(network, interface.address) {
+                state.locals.insert((link_name(id, interface.link), address), network.id);
+            }
         }
     }
-    for (node, network, address) in input.container_addresses().filter(|(_, network, _)| !network.ingress) {
-        let via = match network.encrypted {
-            _ if node == input.own => None,
-            true => Some(PeerTransport::Tunnel),
-            false => vxlan.addresses.get(&address).copied(),
-        };
-        state.remotes.extend(via.map(|via| (address, (network.id, via))));
+
+    for (node, network, address) in input.container_addresses() {
+        if node == input.own || network.ingress {
+            continue;
+        }
+        let via = if network.encrypted { Some(PeerTransport::Tunnel) } else { vxlan.addresses.get(&address).copied() };
+        if let Some(via) = via {
+            state.remotes.insert(address, (network.id, via));
+        }
     }
-    // The rules have to answer packets for these addresses.
+
+    // Packets for lost tasks must reach nftables, which resets their connections.
     for address in input.lost_addresses() {
         state.remotes.remove(&address);
     }
     state
 }
 
-/// Returns the DNS zone of a network.
-fn zone(network: &OverlayNetwork, members: &Members<'_>, backends: &Backends) -> Zone {
-    let mut zone = Zone { network: network.name.to_lowercase(), ..Zone::default() };
-    let mut add = |name: &str, addresses: &[Ipv4Addr]| {
-        let entry = zone.names.entry(name.to_lowercase()).or_default();
-        entry.extend(addresses);
-        entry.sort_unstable();
-        entry.dedup();
-    };
-    for &(service, joined) in &members.services {
-        let tasks: Vec<Ipv4Addr> = backends.get(&(service.id, network.id)).into_iter().flatten().copied().collect();
-        for (name, addresses) in service_names(std::iter::once(&service.name).chain(&joined.aliases), joined, &tasks) {
-            add(&name, &addresses);
-        }
-    }
-    for &(task, address) in &members.tasks {
-        add(&task.name, &[address]);
-    }
-    // Aliases of tasks and containers must not override the DNS names of services and tasks.
-    let reserved: BTreeSet<String> = zone.names.keys().cloned().collect();
-    for &(task, address) in &members.tasks {
-        for name in task.other_names.iter().map(|name| name.to_lowercase()).filter(|name| !reserved.contains(name)) {
-            zone.names.entry(name).or_default().push(address);
-        }
-    }
-    for attachment in &members.attachments {
-        for name in attachment.names.iter().map(|name| name.to_lowercase()).filter(|name| !reserved.contains(name)) {
-            zone.names.entry(name).or_default().push(attachment.address);
-        }
-    }
-    add_private_names(&mut zone, network, members, backends, &reserved);
-    zone.reverse = reverse_names(members).map(|(at, name)| (at, format!("{name}.{}", network.name))).collect();
-    if let Some(ipv6) = public_ipv6(network) {
-        let to_v6 = |&at: &Ipv4Addr| ipv6.address(network.subnet, at);
-        let record_v6 = |(name, at): (&String, &Vec<Ipv4Addr>)| (name.clone(), at.iter().map(to_v6).collect());
-        zone.names_v6 = zone.names.iter().map(record_v6).collect();
-        zone.reverse_v6 = zone.reverse.iter().map(|(at, name)| (to_v6(at), name.clone())).collect();
-        for addresses in zone.private_names.values_mut() {
-            addresses.v6 = addresses.v4.iter().map(to_v6).collect();
-        }
-    }
-    zone
-}
-
-/// Adds the names that only the tasks of one application resolve, and the application of each task.
-/// Host names cannot replace the names in `reserved`.
-fn add_private_names(
-    zone: &mut Zone,
-    network: &OverlayNetwork,
-    members: &Members<'_>,
-    backends: &Backends,
-    reserved: &BTreeSet<String>,
-) {
-    let group = |owner| match owner {
-        Owner::Application(id) => Some(Group(id.to_bytes())),
-        Owner::Cluster => None,
-    };
-    for &(service, joined) in &members.services {
-        let Some(group) = group(service.owner) else { continue };
-        let tasks: Vec<Ipv4Addr> = backends.get(&(service.id, network.id)).into_iter().flatten().copied().collect();
-        for (name, addresses) in service_names(joined.private_aliases.iter(), joined, &tasks) {
-            let known = &mut zone.private_names.entry((group, name.to_lowercase())).or_default().v4;
-            known.extend(addresses);
-            known.sort_unstable();
-            known.dedup();
-        }
-    }
-
-    let aliases: BTreeSet<_> = zone.private_names.keys().cloned().collect();
-    for &(task, address) in &members.tasks {
-        let Some(group) = group(task.owner) else { continue };
-        zone.groups.insert(address, group);
-        let Some(hostname) = &task.private_hostname else { continue };
-        let key = (group, hostname.to_lowercase());
-        if !reserved.contains(&key.1) && !aliases.contains(&key) {
-            zone.private_names.entry(key).or_default().v4.push(address);
-        }
-    }
-}
-
-/// Returns a service's DNS records in one network. The `names` resolve to its VIP, or to
-/// all task addresses if it has no VIP. `tasks.NAME` always resolves to all task addresses.
-fn service_names<'a>(
-    names: impl Iterator<Item = &'a String>,
-    joined: &ServiceNetwork,
-    tasks: &[Ipv4Addr],
-) -> Vec<(String, Vec<Ipv4Addr>)> {
-    // After a service with a fixed address was scaled up, that address only leads to its first task.
-    let vip = joined.vip.filter(|vip| tasks.len() < 2 || !tasks.contains(vip));
-    let own = vip.map_or_else(|| tasks.to_vec(), |vip| vec![vip]);
-    let both = |name: &String| [(name.clone(), own.clone()), (format!("tasks.{name}"), tasks.to_vec())];
-    names.flat_map(both).collect()
-}
-
-/// Returns the name of each address in a network, for reverse lookups.
-fn reverse_names<'a>(members: &'a Members<'_>) -> impl Iterator<Item = (Ipv4Addr, &'a String)> {
-    let tasks = members.tasks.iter().map(|&(task, address)| (address, &task.name));
-    let containers = members.attachments.iter().filter_map(|it| Some((it.address, it.names.first()?)));
-    tasks
-        .chain(containers)
-        .chain(members.services.iter().filter_map(|(service, joined)| Some((joined.vip?, &service.name))))
-}
-
+/// A port that a container publishes on its own node only.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostPublishedPort {
     pub protocol: Protocol,
@@ -740,35 +641,55 @@ pub struct HostPublishedPort {
 fn host_rules(input: &DataPlaneInputs<'_>, family: Family) -> Table {
     let mut rules = host_table(family);
     let has_ingress = input.networks().any(|network| network.ingress && subnet_in(family, network).is_some());
-    let ports = input.services().filter(|_| has_ingress).flat_map(|service| &service.ports);
-    let ports = ports.filter(|port| !(family == Family::V6 && input.is_ipv6_only && is_relayed(port)));
-    for PortConfig { protocol: kind, published_port, host_ip, allow, .. } in ports {
-        let allowed = Vec::from_iter(allow.iter().map(|range| range.subnet()));
-        allowed_clients::restrict(&mut rules, host_ip.map(IpAddr::V4), kind.number(), *published_port, &allowed);
-        let [protocol, port] = [protocol(*kind), Value::Port(*published_port)];
-        match host_ip {
-            Some(address) if family == Family::V4 && address.is_unspecified() => {
-                rules.insert("published", [protocol, port]);
+    if has_ingress {
+        for port in input.services().flat_map(|service| &service.ports) {
+            // The daemon accepts the IPv6 connections to a relayed port itself.
+            if family == Family::V6 && input.is_ipv6_only && is_relayed(port) {
+                continue;
             }
-            Some(address) if family == Family::V4 => {
-                rules.insert("published_at", [IpAddr::V4(*address).into(), protocol, port]);
-            }
-            // A port that is published on an IPv4 address is not reachable over IPv6.
-            Some(_) => {}
-            None => rules.insert("published", [protocol, port]),
+            add_mesh_port(&mut rules, port);
         }
     }
-    // Add IPv6 forwarding for the ports that local containers publish. The caller of
-    // `Overlay::attach` sets up IPv4 forwarding.
-    let has_v6 = |local: &&LocalContainer| {
-        let first = local.addresses.iter().filter_map(|it| input.network(it.network)).find(|it| it.v6.is_some());
-        first.is_some_and(|network| public_ipv6(network).is_some() && !(network.ingress && input.is_ipv6_only))
-    };
-    let locals = input.containers().map(|(_, local)| local).filter(has_v6).filter(|_| family == Family::V6);
-    for port in locals.flat_map(|local| &local.ports).filter(|port| port.on_all_addresses) {
-        rules.insert("published", [protocol(port.protocol), Value::Port(port.host_port)]);
+
+    // Forward the ports that local containers publish. For IPv4, the caller of `Overlay::attach` does that.
+    if family == Family::V6 {
+        for (_, local) in input.containers().filter(|(_, local)| publishes_over_ipv6(input, local)) {
+            for port in local.ports.iter().filter(|port| port.on_all_addresses) {
+                rules.insert("published", [protocol(port.protocol), Value::Port(port.host_port)]);
+            }
+        }
     }
     rules
+}
+
+/// Adds a port of the routing mesh to the host's table.
+fn add_mesh_port(rules: &mut Table, port: &PortConfig) {
+    let allowed = Vec::from_iter(port.allow.iter().map(|range| range.subnet()));
+    allowed_clients::restrict(
+        rules,
+        port.host_ip.map(IpAddr::V4),
+        port.protocol.number(),
+        port.published_port,
+        &allowed,
+    );
+
+    let protocol = protocol(port.protocol);
+    let number = Value::Port(port.published_port);
+    match port.host_ip {
+        None => rules.insert("published", [protocol, number]),
+        // A port that is published on an IPv4 address, even 0.0.0.0, is not reachable over IPv6.
+        Some(_) if rules.family == Family::V6 => {}
+        Some(address) if address.is_unspecified() => rules.insert("published", [protocol, number]),
+        Some(address) => rules.insert("published_at", [IpAddr::V4(address).into(), protocol, number]),
+    }
+}
+
+/// Returns whether IPv6 clients are forwarded to the ports of a local container. Its first network with IPv6 decides.
+fn publishes_over_ipv6(input: &DataPlaneInputs<'_>, local: &LocalContainer) -> bool {
+    let mut networks = local.addresses.iter().filter_map(|interface| input.network(interface.network));
+    let Some(network) = networks.find(|network| network.v6.is_some()) else { return false };
+    let is_relayed = network.ingress && input.is_ipv6_only;
+    public_ipv6(network).is_some() && !is_relayed
 }
 
 /// Adds the rules that forward a service's published ports to its tasks on any node.
@@ -782,42 +703,30 @@ fn add_service_ports(
     let Some(backend_ips) = backends.get(&(service.id, ingress.id)) else { return };
     for port in service.ports.iter().filter(|port| port.published_port != 0) {
         let frontend = Frontend::Port(port.protocol, port.published_port);
-        let with_port = |&host: &Ipv4Addr| {
+        let mut targets = Vec::new();
+        for &host in backend_ips {
+            let Some(address) = address_in(rules.family, ingress, host) else { continue };
+            // During an update, an old task may listen on another port than the service's spec says.
             let own = own_targets.get(&(service.id, host)).and_then(|targets| targets.get(&frontend));
-            (host, own.map_or(port.target_port, |target| target.port))
-        };
-        let (name, chain) = port_chain(rules.family, ingress, port, backend_ips.iter().map(with_port));
-        publish(rules, (port.protocol, port.published_port), name, chain);
+            targets.push(DnatTarget { address, port: Some(own.map_or(port.target_port, |target| target.port)) });
+        }
+        if !targets.is_empty() {
+            publish(rules, "port", port.protocol, port.published_port, targets);
+        }
     }
 }
 
 /// Adds the rules that forward `ports` of this host to the local container at `address`.
 fn add_container_ports(rules: &mut Table, address: IpAddr, ports: &[HostPublishedPort]) {
     for port in ports {
-        let name = format!("local-{}-{}", port.protocol.as_str(), port.host_port);
         let targets = vec![DnatTarget { address, port: Some(port.container_port) }];
-        publish(rules, (port.protocol, port.host_port), name, Some(distribute(Some(port.protocol), targets)));
+        publish(rules, "local", port.protocol, port.host_port, targets);
     }
 }
 
-/// Returns the name and content of the chain that distributes connections to a published port. The
-/// content is `None` if no task receives connections. `backends` has the IPv4 address of each task in
-/// the ingress network, and its port.
-fn port_chain(
-    family: Family,
-    ingress: &OverlayNetwork,
-    port: &PortConfig,
-    backends: impl Iterator<Item = (Ipv4Addr, u16)>,
-) -> (String, Option<Chain>) {
-    let target = |(host, port)| Some(DnatTarget { address: address_in(family, ingress, host)?, port: Some(port) });
-    let targets: Vec<_> = backends.filter_map(target).collect();
-    let name = format!("port-{}-{}", port.protocol.as_str(), port.published_port);
-    (name, (!targets.is_empty()).then(|| distribute(Some(port.protocol), targets)))
-}
-
-fn publish(rules: &mut Table, (kind, port): (Protocol, u16), name: String, chain: Option<Chain>) {
-    if let Some(chain) = chain {
-        rules.map("published", [protocol(kind), Value::Port(port)], Value::Goto(name.clone()));
-        rules.chains.insert(name, chain);
-    }
+/// Distributes the connections to a published port among `targets`, with a chain named like `PREFIX-tcp-80`.
+fn publish(rules: &mut Table, prefix: &str, kind: Protocol, port: u16, targets: Vec<DnatTarget>) {
+    let name = format!("{prefix}-{}-{port}", kind.as_str());
+    rules.map("published", [protocol(kind), Value::Port(port)], Value::Goto(name.clone()));
+    rules.chains.insert(name, distribute(Some(kind), targets));
 }

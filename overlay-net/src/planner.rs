@@ -80,28 +80,40 @@ impl Planner {
 
     /// Stores new inputs, and returns the outdated configuration. Returns `None` if all of it is still valid.
     pub(crate) fn update(&mut self, new: &DataPlaneInputs<'_>) -> Option<Outdated> {
-        let (objects, locals) = (changes(&self.objects, new.objects), changes(&self.locals, new.locals));
+        let changed_objects = changes(&self.objects, new.objects);
+        let changed_locals = changes(&self.locals, new.locals);
         let old = self.input(None);
+
+        // Every part depends on the settings, the peers and the networks.
         let is_shared =
             |key: &NetworkObjectKey| matches!(key, NetworkObjectKey::Peer(_) | NetworkObjectKey::Network(_));
         let have_same_settings =
-            (old.keys, old.indexes, old.avoided, old.mtus) == (new.keys, new.indexes, new.avoided, new.mtus);
-        if !have_same_settings || objects.keys().any(is_shared) {
+            old.keys == new.keys && old.indexes == new.indexes && old.avoided == new.avoided && old.mtus == new.mtus;
+        if !have_same_settings || changed_objects.keys().any(is_shared) {
             *self = Self::new(new);
             return Some(Outdated::Everything);
         }
-        let owners = objects.keys().flat_map(|key| [owner(&old, *key), owner(new, *key)]).flatten();
-        let mut parts: BTreeSet<Part> = owners.chain(locals.keys().cloned().map(Part::Container)).collect();
-        let outdated = (!parts.is_empty()).then(|| {
+
+        // An added object is only in the new inputs, and a removed object only in the old inputs.
+        let mut parts: BTreeSet<Part> = changed_locals.keys().cloned().map(Part::Container).collect();
+        for &key in changed_objects.keys() {
+            parts.extend(owner(&old, key));
+            parts.extend(owner(new, key));
+        }
+
+        // Plan these parts with the old inputs, before the new inputs replace them.
+        let mut outdated = None;
+        if !parts.is_empty() {
             add_overlapping_parts(&mut parts, &old, new);
             let before = plan(&self.input(Some(&parts)));
-            Outdated::Parts(parts, Box::new(before))
-        });
-        merge(&mut self.objects, objects);
-        merge(&mut self.locals, locals);
+            outdated = Some(Outdated::Parts(parts, Box::new(before)));
+        }
+        merge(&mut self.objects, changed_objects);
+        merge(&mut self.locals, changed_locals);
         outdated
     }
 
+    /// Plans the outdated configuration again, with the stored inputs.
     pub(crate) fn plan(&self, outdated: Outdated) -> Plan {
         match outdated {
             Outdated::Everything => Plan::Complete(Box::new(plan(&self.input(None)))),
@@ -151,6 +163,7 @@ impl<'a> Resource<'a> {
 
 /// Adds the parts that share a resource with `parts`, such as two services with the same alias.
 fn add_overlapping_parts(parts: &mut BTreeSet<Part>, old: &DataPlaneInputs<'_>, new: &DataPlaneInputs<'_>) {
+    // An added part may share another resource with a third part, so repeat until nothing is added.
     loop {
         let known = parts.clone();
         let inputs = [old, new].map(|input| DataPlaneInputs { parts: Some(&known), ..*input });
@@ -205,7 +218,9 @@ mod tests {
     use proptest::collection::{btree_map, vec};
     use proptest::prelude::*;
     use skep_host_net::nftables::DnatTarget;
-    use skep_model::overlay::{OverlayAttachment, OverlayNetwork, OverlayService, OverlayTask, Peer, ServiceNetwork};
+    use skep_model::overlay::{
+        LastResort, OverlayAttachment, OverlayNetwork, OverlayService, OverlayTask, Peer, ServiceNetwork,
+    };
     use skep_model::port::{PortConfig, Protocol};
     use skep_model::scaling::Locality;
     use skep_model::target::{Frontend, Target, Targets};
@@ -217,30 +232,34 @@ mod tests {
     use crate::plan::HostPublishedPort;
     use crate::rules::distribute;
 
+    // The cluster in these tests has the networks 0 to 2 and the services 0 and 1. Task N of a service runs on node N.
+
+    /// Number of tasks per service.
     const TASKS: u128 = 3;
+    /// The number that `address` takes for the VIP of a service.
+    const VIP: u128 = 9;
     const THIS_NODE: NodeId = NodeId::from_u128(1);
 
-    fn network(id: u128) -> NetworkObject {
-        let subnet: Subnet = format!("10.0.{id}.0/24").parse().unwrap();
+    /// Returns a network. Network 0 is the ingress network, 1 is unencrypted, and 2 has no IPv6.
+    fn network(number: u128) -> NetworkObject {
+        let id = NetworkId::from_u128(number);
+        let subnet: Subnet = format!("10.0.{number}.0/24").parse().unwrap();
         let gateway = subnet.nth(1).unwrap();
-        let v6 = OverlayIpv6::new(format!("fd00:{id}::/64").parse().unwrap(), None, subnet, gateway).ok();
-        let (id, ingress) = (NetworkId::from_u128(id), id == 0);
-        let v6 = v6.filter(|_| id != NetworkId::from_u128(2));
-        let name = id.to_string();
-        let (encrypted, internal, mtu_bytes) = (id != NetworkId::from_u128(1), false, None);
+        let v6 = OverlayIpv6::new(format!("fd00:{number}::/64").parse().unwrap(), None, subnet, gateway).ok();
         NetworkObject::Network(OverlayNetwork {
             id,
-            name,
+            name: id.to_string(),
             subnet,
             gateway,
-            v6,
-            encrypted,
-            internal,
-            ingress,
-            mtu_bytes,
+            v6: if number == 2 { None } else { v6 },
+            encrypted: number != 1,
+            internal: false,
+            ingress: number == 0,
+            mtu_bytes: None,
         })
     }
 
+    /// Returns the address of a service's task `number` in a network.
     fn address(network: u128, service: u128, number: u128) -> Ipv4Addr {
         let last = 10 + service * 10 + number;
         Ipv4Addr::new(10, 0, u8::try_from(network).unwrap(), u8::try_from(last).unwrap())
@@ -251,7 +270,7 @@ mod tests {
     fn service(id: u128, aliases: &[String]) -> NetworkObject {
         let joined = |network: u128| ServiceNetwork {
             network: NetworkId::from_u128(network),
-            vip: (id == 0 || network < 2).then(|| address(network, id, 9)),
+            vip: (id == 0 || network < 2).then(|| address(network, id, VIP)),
             aliases: aliases.to_vec(),
             private_aliases: Vec::new(),
         };
@@ -286,6 +305,8 @@ mod tests {
         })
     }
 
+    /// Returns the networks, the services, and one task for each entry of `serving`, which says whether the task takes
+    /// connections. The first three tasks belong to service 0, and the next three to service 1.
     fn objects(serving: &[bool], aliases: &[String]) -> BTreeMap<NetworkObjectKey, NetworkObject> {
         let tasks = serving.iter().zip(0u128..).map(|(&serving, n)| task(n / TASKS, n % TASKS, serving));
         let others = (0..3).map(network).chain((0..2).map(|id| service(id, aliases)));
@@ -314,31 +335,36 @@ mod tests {
         }
     }
 
-    #[test]
-    fn task_of_last_resort_only_serves_without_a_better_one() {
-        use skep_model::overlay::LastResort::{NodeIsDown, Starting};
-
-        let starting = || Some(Starting(vec![NetworkId::from_u128(1)]));
-        // Whether the first task serves, the state of the second, whether its node is silent, and the backends in each network.
-        for (has_first, second, is_silent, expected) in [
-            (true, Some(NodeIsDown), false, [Some(0); 3]),
-            (false, Some(NodeIsDown), false, [Some(1); 3]),
-            (false, Some(NodeIsDown), true, [None; 3]),
-            (true, starting(), false, [Some(0); 3]),
-            (false, starting(), false, [None, Some(1), None]),
-        ] {
-            let mut objects = objects(&[has_first, false], &[]);
-            if let Some(NetworkObject::Task(task)) = objects.get_mut(&NetworkObjectKey::Task(TaskId::from_u128(1))) {
-                task.last_resort = second;
-            }
-            let (locals, indexes) = (BTreeMap::new(), BTreeMap::new());
-            let avoided = BTreeSet::from_iter(is_silent.then_some(NodeId::from_u128(1)));
-            let backends = DataPlaneInputs { avoided: &avoided, ..input(&objects, &locals, &indexes, &[]) }.backends();
-            for (network, task) in (0..).zip(expected) {
-                let wanted = task.map(|number| BTreeSet::from([address(network, 0, number)]));
-                assert_eq!(backends.get(&(ServiceId::from_u128(0), NetworkId::from_u128(network))), wanted.as_ref());
-            }
+    /// Returns the number of the task that gets the connections of service 0, in each of the three networks. The service
+    /// has two tasks: task 0, and task 1, which is a last resort.
+    fn chosen_tasks(first_serves: bool, second: LastResort, silent_nodes: &[u128]) -> [Option<u128>; 3] {
+        let mut objects = objects(&[first_serves, false], &[]);
+        if let Some(NetworkObject::Task(task)) = objects.get_mut(&NetworkObjectKey::Task(TaskId::from_u128(1))) {
+            task.last_resort = Some(second);
         }
+        let avoided = silent_nodes.iter().copied().map(NodeId::from_u128).collect();
+        let backends =
+            DataPlaneInputs { avoided: &avoided, ..input(&objects, &BTreeMap::new(), &BTreeMap::new(), &[]) }
+                .backends();
+        [0, 1, 2].map(|network| {
+            let addresses = backends.get(&(ServiceId::from_u128(0), NetworkId::from_u128(network)))?;
+            let number = (0..2).find(|&number| *addresses == [address(network, 0, number)].into());
+            Some(number.expect("exactly one task gets the connections"))
+        })
+    }
+
+    #[test]
+    fn task_on_a_node_that_is_down_only_serves_without_a_better_one() {
+        assert_eq!(chosen_tasks(true, LastResort::NodeIsDown, &[]), [Some(0); 3]);
+        assert_eq!(chosen_tasks(false, LastResort::NodeIsDown, &[]), [Some(1); 3]);
+        assert_eq!(chosen_tasks(false, LastResort::NodeIsDown, &[1]), [None; 3], "its node does not answer pings");
+    }
+
+    #[test]
+    fn starting_task_only_serves_in_its_own_networks_and_without_a_better_one() {
+        let starting_in_network_1 = || LastResort::Starting(vec![NetworkId::from_u128(1)]);
+        assert_eq!(chosen_tasks(true, starting_in_network_1(), &[]), [Some(0); 3]);
+        assert_eq!(chosen_tasks(false, starting_in_network_1(), &[]), [None, Some(1), None]);
     }
 
     #[test]
@@ -380,12 +406,12 @@ mod tests {
         let find = |name: &str, client| zone.find(name, &[client]).map(|addresses| addresses.v4);
         let [first, second, standalone] = [0, 1, 2].map(|service| address(1, service, 1));
 
-        assert_eq!(find("db", first), Some(vec![address(1, 0, 9)]));
-        assert_eq!(find("db", second), Some(vec![address(1, 1, 9)]));
+        assert_eq!(find("db", first), Some(vec![address(1, 0, VIP)]));
+        assert_eq!(find("db", second), Some(vec![address(1, 1, VIP)]));
         assert_eq!(find("primary", first), Some(vec![address(1, 0, 0)]));
         assert_eq!(find("primary", second), None);
         assert!(["db", "tasks.db", "primary"].iter().all(|name| find(name, standalone).is_none()));
-        assert_eq!(find(&format!("web{}", ServiceId::from_u128(0)), standalone), Some(vec![address(1, 0, 9)]));
+        assert_eq!(find(&format!("web{}", ServiceId::from_u128(0)), standalone), Some(vec![address(1, 0, VIP)]));
         assert!(zone.reverse.values().all(|name| name.to_lowercase().starts_with("web")));
     }
 
@@ -484,6 +510,7 @@ mod tests {
     }
 
     proptest! {
+        /// Each step sets or removes some objects (`true`: the object exists afterwards) and some local containers.
         #[test]
         fn partial_plans_add_up_to_the_complete_plan(
             steps in vec(
@@ -501,7 +528,7 @@ mod tests {
             let mut planner = Planner::new(&input(&objects, &locals, &indexes, &[]));
             let mut applied = plan(&planner.input(None));
             for (changed, containers) in steps {
-                merge(&mut objects, changed.into_iter().map(|(it, stays)| (it.key(), stays.then_some(it))).collect());
+                merge(&mut objects, changed.into_iter().map(|(object, stays)| (object.key(), stays.then_some(object))).collect());
                 merge(&mut locals, containers);
                 let input = input(&objects, &locals, &indexes, &[]);
                 match planner.update(&input).map(|outdated| planner.plan(outdated)) {
@@ -517,6 +544,7 @@ mod tests {
     #[test]
     fn silent_nodes_get_no_connections_while_other_tasks_take_them() {
         let (locals, indexes) = (BTreeMap::new(), BTreeMap::new());
+        // Service 0 has serving tasks on the nodes 0 and 1. Service 1 only has one on node 1, which is silent.
         let objects = objects(&[true, true, false, false, true, false], &[]);
         let avoided = [NodeId::from_u128(1)].into();
         let input = DataPlaneInputs { avoided: &avoided, ..input(&objects, &locals, &indexes, &[]) };

@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::net::SocketAddr;
 
 use super::batch_socket::BatchSocket;
-use super::frame::{ETHERNET_LEN, ethertype};
+use super::headers::{ethernet, ethertype};
 use super::merge::MergedFrame;
 use super::message::PeerIndex;
 use super::peers::{ENCRYPTION_OVERHEAD, THIS_NODE, mac};
@@ -26,15 +26,17 @@ pub(crate) struct SendBatch<'a> {
     buffer: Vec<u8>,
     to: SocketAddr,
     socket: &'a BatchSocket,
+    /// Number of bytes in `buffer` that are in use.
     len: usize,
-    size: usize,
+    /// Length of the first datagram. The kernel cuts the buffer into datagrams of this length.
+    datagram_len: usize,
     count: usize,
 }
 
 impl<'a> SendBatch<'a> {
     pub(crate) fn new(socket: &'a BatchSocket) -> Self {
         let nowhere = SocketAddr::from(([0; 4], 0));
-        Self { buffer: vec![0; SEND_LEN_MAX + SCRATCH_LEN], to: nowhere, socket, len: 0, size: 0, count: 0 }
+        Self { buffer: vec![0; SEND_LEN_MAX + SCRATCH_LEN], to: nowhere, socket, len: 0, datagram_len: 0, count: 0 }
     }
 
     /// Sets the destination of the next datagrams. If it changes, sends the queued datagrams first.
@@ -51,20 +53,21 @@ impl<'a> SendBatch<'a> {
     pub(crate) fn add(&mut self, len: usize, encrypt: impl FnOnce(&mut [u8]) -> usize) {
         let encrypted_len = len + ENCRYPTION_OVERHEAD;
         let full = self.len + encrypted_len > SEND_LEN_MAX || self.count == SEGMENTS_MAX;
-        if self.count > 0 && (full || encrypted_len > self.size) {
+        if self.count > 0 && (full || encrypted_len > self.datagram_len) {
             self.flush();
         }
         match encrypt(&mut self.buffer[self.len..]) {
+            // The tunnel has queued or dropped the packet.
             0 => {}
             written if written == encrypted_len => {
                 if self.count == 0 {
-                    self.size = encrypted_len;
+                    self.datagram_len = encrypted_len;
                 }
                 self.len += encrypted_len;
                 self.count += 1;
                 // UDP segmentation offload only allows the last datagram of a batch to be shorter,
                 // so a short datagram ends the batch.
-                if encrypted_len < self.size {
+                if encrypted_len < self.datagram_len {
                     self.flush();
                 }
             }
@@ -72,12 +75,13 @@ impl<'a> SendBatch<'a> {
         }
     }
 
+    /// Sends the queued datagrams.
     pub(crate) fn flush(&mut self) {
         if self.count > 0 {
-            self.socket.send(self.to, &self.buffer[..self.len], self.size);
+            self.socket.send(self.to, &self.buffer[..self.len], self.datagram_len);
         }
         self.len = 0;
-        self.size = 0;
+        self.datagram_len = 0;
         self.count = 0;
     }
 }
@@ -86,6 +90,7 @@ impl<'a> SendBatch<'a> {
 pub(crate) struct ReceiveBatch {
     pub(crate) scratch: Vec<u8>,
     merged: Vec<MergedFrame>,
+    /// Number of frames in `merged` that contain packets.
     used: usize,
 }
 
@@ -121,6 +126,7 @@ impl ReceiveBatch {
         }
     }
 
+    /// Returns the buffer into which to decrypt a packet. [`push`](Self::push) or [`discard`](Self::discard) must follow.
     pub(crate) fn buffer(&mut self, position: PlaintextBufferPosition) -> &mut [u8] {
         match position {
             PlaintextBufferPosition::Append => self.merged[self.used - 1].next_buffer(),
@@ -128,7 +134,8 @@ impl ReceiveBatch {
         }
     }
 
-    pub(crate) fn packet(&mut self, position: PlaintextBufferPosition, len: usize) -> &[u8] {
+    /// Returns the packet of `len` bytes that was decrypted to `position`.
+    fn packet(&mut self, position: PlaintextBufferPosition, len: usize) -> &[u8] {
         match position {
             PlaintextBufferPosition::Append => self.merged[self.used - 1].next_packet(len),
             PlaintextBufferPosition::New => &self.merged[self.used].buffer()[..len],
@@ -145,20 +152,25 @@ impl ReceiveBatch {
     /// Adds a decrypted packet from `peer` to the batch. Its `len` bytes are already stored at
     /// `position`.
     pub(crate) fn push(&mut self, position: PlaintextBufferPosition, peer: PeerIndex, len: usize, tap: &File) {
-        let mut ethernet = [0; ETHERNET_LEN];
-        ethernet[..6].copy_from_slice(&mac(THIS_NODE));
-        ethernet[6..12].copy_from_slice(&mac(peer));
-        ethernet[12..].copy_from_slice(&ethertype(self.packet(position, len)));
+        // The source MAC address tells the nftables rules from which peer the packet has come.
+        let mut ethernet = [0; ethernet::LEN];
+        ethernet[ethernet::DESTINATION].copy_from_slice(&mac(THIS_NODE));
+        ethernet[ethernet::SOURCE].copy_from_slice(&mac(peer));
+        ethernet[ethernet::TYPE].copy_from_slice(&ethertype(self.packet(position, len)));
+
+        // In a bulk transfer, the packet usually continues the last frame, and is already in the right place.
         if matches!(position, PlaintextBufferPosition::Append) {
             let last = &mut self.merged[self.used - 1];
             if last.extend_in_place(&ethernet, len) {
                 return;
             }
+            // It does not. Move it to an empty buffer, and repair the last frame.
             self.scratch[..len].copy_from_slice(last.next_packet(len));
             last.restore_tail();
             self.flush_if_full(tap);
             self.merged[self.used].buffer()[..len].copy_from_slice(&self.scratch[..len]);
         }
+
         let (started, rest) = self.merged.split_at_mut(self.used);
         let packet = &rest[0].buffer()[..len];
         // Merge the packet only into the newest frame of its TCP or UDP stream. Appending to an
@@ -167,10 +179,13 @@ impl ReceiveBatch {
         if newest.is_some_and(|merged| merged.extend(&ethernet, packet)) {
             return;
         }
+
+        // The packet starts a new frame.
         self.merged[self.used].begin(&ethernet, len);
         self.used += 1;
     }
 
+    /// Writes all frames to the tunnel device.
     pub(crate) fn flush(&mut self, mut tap: &File) {
         for merged in &mut self.merged[..self.used] {
             // Ignore write errors: a frame that the TAP device rejects is ordinary packet loss.

@@ -1,315 +1,192 @@
-//! Splits large TCP and UDP packets into segments that fit a tunnel. [`merge`](super::merge) does
-//! the reverse.
+//! Splits large TCP and UDP packets into segments that fit a tunnel. [`merge`](super::merge) does the reverse.
 //!
-//! The kernel passes packets to TAP devices with incomplete checksums, and far larger than the MTU
-//! (virtio 1.2 §5.1.6). This saves time, because the network stack needs about the same time for a
-//! large packet as for a small one.
+//! The kernel passes packets to TAP devices with incomplete checksums, and far larger than the MTU (virtio 1.2 §5.1.6).
+//! This is called generic segmentation offload (GSO). It saves time, because the network stack needs about the same time
+//! for a large packet as for a small one. A *frame* is what one read from the device returns:
+//!
+//! ```text
+//! | virtio header | Ethernet header | IP header | TCP or UDP header | payload |
+//! |<---------- HEAD_LEN ----------->|<--------------- packet ---------------->|
+//!                 |<------- csum_start -------->|
+//! ```
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::ops::Range;
+use super::checksum::{PartialChecksum, copy_and_sum, finish_transport, sum, write_checksum, write_ipv4_checksum};
+use super::headers::{
+    PROTOCOL_TCP, PROTOCOL_UDP, ethernet, ip_header_len, ipv4, is_ipv6, protocol, tcp, u16_at, u32_at, udp, write_len,
+    write_u16, write_u32, write_udp_len,
+};
 
 /// Length of the header before each frame of a TAP device with `IFF_VNET_HDR`.
 pub(crate) const VNET_LEN: usize = 10;
-pub(crate) const ETHERNET_LEN: usize = 14;
 /// Length of the virtio and Ethernet headers that precede the IP packet in a frame.
-pub(crate) const HEAD_LEN: usize = VNET_LEN + ETHERNET_LEN;
+pub(crate) const HEAD_LEN: usize = VNET_LEN + ethernet::LEN;
+/// Maximum length of an IP packet from the kernel.
+pub(crate) const PACKET_LEN_MAX: usize = 65_535;
 
+/// The flag for a packet whose TCP or UDP checksum only covers the pseudo header so far.
 pub(super) const NEEDS_CSUM: u8 = 1;
+
+// The values of `VnetHeader::gso_type`.
 const GSO_NONE: u8 = 0;
 pub(super) const GSO_TCPV4: u8 = 1;
 pub(super) const GSO_TCPV6: u8 = 4;
 pub(super) const GSO_UDP_L4: u8 = 5;
-/// Flag in the virtio GSO type for TCP packets that use explicit congestion notification.
+/// Flag in the GSO type for TCP packets that use explicit congestion notification.
 const GSO_ECN: u8 = 0x80;
 
-pub(super) const PROTOCOL_TCP: u8 = 6;
-pub(super) const PROTOCOL_UDP: u8 = 17;
-const PROTOCOL_ICMP: u8 = 1;
-const PROTOCOL_ICMPV6: u8 = 58;
-/// The protocol number of IPv6's fragment header, whose first byte is the protocol of the content.
-pub(super) const IPV6_FRAGMENT: u8 = 44;
-/// Length of the IPv6 header, without extension headers.
-pub(super) const IPV6_LEN: usize = 40;
-pub(super) const TCP_CSUM_OFFSET: usize = 16;
-pub(super) const UDP_CSUM_OFFSET: usize = 6;
-
-const FIN: u8 = 0x01;
-pub(super) const PSH: u8 = 0x08;
-pub(super) const ACK: u8 = 0x10;
-const CWR: u8 = 0x80;
-
-/// Maximum length of an IP packet from the kernel.
-pub(crate) const PACKET_LEN_MAX: usize = 65_535;
-
-const ETHERTYPE_IPV4: [u8; 2] = [0x08, 0x00];
-const ETHERTYPE_IPV6: [u8; 2] = [0x86, 0xdd];
-
-/// Returns the EtherType of an IP packet.
-pub(crate) const fn ethertype(packet: &[u8]) -> [u8; 2] {
-    if is_ipv6(packet) { ETHERTYPE_IPV6 } else { ETHERTYPE_IPV4 }
-}
-
-/// The virtio header of a frame.
+/// The virtio header of a frame: `struct virtio_net_hdr`, in native byte order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct VnetHeader {
     pub(super) flags: u8,
+    /// Whether the packet has to be split, and by the rules of which protocol.
     pub(super) gso_type: u8,
+    /// Length of the payload of each segment. The last segment may be shorter.
     pub(super) gso_size: u16,
-    /// Offset at which checksumming starts, counted from the start of the Ethernet header.
+    /// Offset of the TCP or UDP header, counted from the start of the Ethernet header.
     pub(super) csum_start: u16,
+    /// Offset of the checksum within the TCP or UDP header.
     pub(super) csum_offset: u16,
 }
 
-pub(super) fn u16_at(bytes: &[u8], at: usize) -> usize {
-    usize::from(u16::from_be_bytes([bytes[at], bytes[at + 1]]))
-}
-
 impl VnetHeader {
-    /// Reads the header; `None` if the frame is too short to have one.
+    const FLAGS_AT: usize = 0;
+    const GSO_TYPE_AT: usize = 1;
+    const HEADERS_LEN_AT: usize = 2;
+    const GSO_SIZE_AT: usize = 4;
+    const CSUM_START_AT: usize = 6;
+    const CSUM_OFFSET_AT: usize = 8;
+
+    /// Reads the header. Returns `None` if the frame is too short to have one.
     pub(crate) fn read(frame: &[u8]) -> Option<Self> {
         let head = frame.get(..VNET_LEN)?;
         let field = |at: usize| u16::from_ne_bytes([head[at], head[at + 1]]);
         Some(Self {
-            flags: head[0],
-            gso_type: head[1],
-            gso_size: field(4),
-            csum_start: field(6),
-            csum_offset: field(8),
+            flags: head[Self::FLAGS_AT],
+            gso_type: head[Self::GSO_TYPE_AT],
+            gso_size: field(Self::GSO_SIZE_AT),
+            csum_start: field(Self::CSUM_START_AT),
+            csum_offset: field(Self::CSUM_OFFSET_AT),
         })
     }
 
-    pub(super) fn write(self, frame: &mut [u8], header_len: usize) {
-        frame[0] = self.flags;
-        frame[1] = self.gso_type;
-        let header_len = u16::try_from(header_len).unwrap_or(0);
-        for (at, value) in [(2, header_len), (4, self.gso_size), (6, self.csum_start), (8, self.csum_offset)] {
-            frame[at..at + 2].copy_from_slice(&value.to_ne_bytes());
-        }
+    /// Writes the header. `headers_len` is the length of the frame's Ethernet, IP and TCP or UDP headers together.
+    pub(super) fn write(self, frame: &mut [u8], headers_len: usize) {
+        frame[Self::FLAGS_AT] = self.flags;
+        frame[Self::GSO_TYPE_AT] = self.gso_type;
+        let mut write = |at: usize, value: u16| frame[at..at + 2].copy_from_slice(&value.to_ne_bytes());
+        write(Self::HEADERS_LEN_AT, u16::try_from(headers_len).unwrap_or(0));
+        write(Self::GSO_SIZE_AT, self.gso_size);
+        write(Self::CSUM_START_AT, self.csum_start);
+        write(Self::CSUM_OFFSET_AT, self.csum_offset);
+    }
+
+    /// Returns the offset of the TCP or UDP header in the IP packet. IPv6 extension headers may precede that header.
+    fn transport_at(self) -> usize {
+        usize::from(self.csum_start).saturating_sub(ethernet::LEN)
     }
 }
 
-/// An Internet checksum (RFC 1071) that is not folded to 16 bits yet. Words are read and written in
-/// native byte order, which gives the right result on every machine.
-pub(super) type PartialChecksum = u64;
-
-fn add(total: PartialChecksum, word: u64) -> PartialChecksum {
-    // Add 32 bits at a time for speed. After folding, the Internet checksum is the same as with
-    // 16-bit words (RFC 1071).
-    total + (word & 0xffff_ffff) + (word >> 32)
-}
-
-fn sum_rest(rest: &[u8]) -> PartialChecksum {
-    let mut last = [0; 8];
-    last[..rest.len()].copy_from_slice(rest);
-    add(0, u64::from_ne_bytes(last))
-}
-
-pub(super) fn sum(bytes: &[u8]) -> PartialChecksum {
-    let (words, rest) = bytes.as_chunks::<8>();
-    words.iter().fold(sum_rest(rest), |total, word| add(total, u64::from_ne_bytes(*word)))
-}
-
-/// Copies `from` to `to` and returns the partial checksum of the bytes, in a single pass.
-pub(super) fn copy_and_sum(to: &mut [u8], from: &[u8]) -> PartialChecksum {
-    let (words, rest) = from.as_chunks::<8>();
-    let (to_words, to_rest) = to.as_chunks_mut::<8>();
-    let mut total = 0;
-    for (to, word) in to_words.iter_mut().zip(words) {
-        *to = *word;
-        total = add(total, u64::from_ne_bytes(*word));
-    }
-    to_rest.copy_from_slice(rest);
-    total + sum_rest(rest)
-}
-
-pub(super) fn fold(mut total: PartialChecksum) -> u16 {
-    while total > 0xffff {
-        total = (total & 0xffff) + (total >> 16);
-    }
-    u16::try_from(total).unwrap_or(0)
-}
-
-/// Returns the part of a TCP or UDP checksum that covers addresses, protocol and length.
-pub(super) fn pseudo_header(packet: &[u8], protocol: u8, len: usize) -> PartialChecksum {
-    let len = u16::try_from(len).unwrap_or(u16::MAX);
-    sum(&packet[address_range(packet)])
-        + u64::from(u16::from_ne_bytes([0, protocol]))
-        + u64::from(u16::from_ne_bytes(len.to_be_bytes()))
-}
-
-/// Returns the byte range of the source and destination addresses in an IP packet.
-pub(super) const fn address_range(packet: &[u8]) -> Range<usize> {
-    if is_ipv6(packet) { 8..IPV6_LEN } else { 12..20 }
-}
-
-pub(super) fn write_ipv4_checksum(packet: &mut [u8], header_len: usize) {
-    packet[10..12].fill(0);
-    let checksum = !fold(sum(&packet[..header_len]));
-    packet[10..12].copy_from_slice(&checksum.to_ne_bytes());
-}
-
-/// Returns the length of a packet's IP header, or `None` if it has no valid one.
-pub(super) fn ip_header_len(packet: &[u8]) -> Option<usize> {
-    let first = *packet.first()?;
-    let len = match first >> 4 {
-        4 => usize::from(first & 0x0f) * 4,
-        6 => IPV6_LEN,
-        _ => return None,
-    };
-    (len >= 20 && packet.len() >= len).then_some(len)
-}
-
-/// Returns whether this is an IPv6 packet.
-pub(crate) const fn is_ipv6(packet: &[u8]) -> bool {
-    matches!(packet, [first, ..] if *first >> 4 == 6)
-}
-
-/// Returns the protocol that follows the IP header.
-pub(super) const fn protocol(packet: &[u8]) -> u8 {
-    if is_ipv6(packet) { packet[6] } else { packet[9] }
-}
-
-/// Returns the source and the destination address of a packet.
-pub(crate) fn addresses(packet: &[u8]) -> Option<(IpAddr, IpAddr)> {
-    ip_header_len(packet)?;
-    if is_ipv6(packet) {
-        let at = |at: usize| packet.get(at..)?.first_chunk::<16>().map(|bytes| Ipv6Addr::from(*bytes).into());
-        return Some((at(8)?, at(24)?));
-    }
-    let at = |at: usize| packet.get(at..)?.first_chunk::<4>().map(|bytes| Ipv4Addr::from(*bytes).into());
-    Some((at(12)?, at(16)?))
-}
-
-/// Returns whether a packet is an ICMP message, or a fragment of one.
-pub(crate) fn is_icmp(packet: &[u8]) -> bool {
-    match ip_header_len(packet).map(|_| (is_ipv6(packet), protocol(packet))) {
-        Some((false, PROTOCOL_ICMP) | (true, PROTOCOL_ICMPV6)) => true,
-        Some((true, IPV6_FRAGMENT)) => packet.get(IPV6_LEN) == Some(&PROTOCOL_ICMPV6),
-        _ => false,
-    }
-}
-
-/// Splits a frame from the kernel into packets that fit the MTU, completes their checksums, and
-/// calls `emit` for each.
+/// Splits a packet from the kernel as `header` demands, completes the checksums, and calls `emit` for each segment.
+/// Drops a malformed packet.
 ///
-/// `packet` is the IP packet after `header`; this function may change it. `scratch` must have room
-/// for one packet.
+/// `packet` is the IP packet after `header`; this function may change it. `scratch` must have room for one segment.
 pub(crate) fn segment(header: VnetHeader, packet: &mut [u8], scratch: &mut [u8], mut emit: impl FnMut(&[u8])) {
     let Some(ip_len) = ip_header_len(packet) else { return };
-    let transport = usize::from(header.csum_start).saturating_sub(ETHERNET_LEN);
+    let transport_at = header.transport_at();
+    let has_transport_header = |len: usize| transport_at >= ip_len && transport_at + len <= packet.len();
+
     match header.gso_type & !GSO_ECN {
-        GSO_NONE => {
-            if header.flags & NEEDS_CSUM != 0 {
-                let at = transport + usize::from(header.csum_offset);
-                if transport < ip_len || at + 2 > packet.len() {
-                    return;
-                }
-                // The kernel has already stored the sum of the pseudo header in the checksum field.
-                let total = sum(&packet[transport..]);
-                write_checksum(packet, protocol(packet), at, total);
-            }
+        // The packet is complete.
+        GSO_NONE if header.flags & NEEDS_CSUM == 0 => emit(packet),
+        // The packet only lacks its checksum. The kernel has stored the sum of the pseudo header in that field.
+        GSO_NONE if has_transport_header(usize::from(header.csum_offset) + 2) => {
+            let total = sum(&packet[transport_at..]);
+            write_checksum(packet, protocol(packet), transport_at + usize::from(header.csum_offset), total);
             emit(packet);
         }
-        // Drop a malformed packet whose TCP or UDP header overlaps its IP header. A gap between the
-        // headers is valid: it may hold IPv6 extension headers.
-        _ if transport < ip_len => {}
-        GSO_TCPV4 | GSO_TCPV6 if packet.len() >= transport + 20 => {
-            segment_tcp(header, packet, transport, scratch, emit)
-        }
-        GSO_UDP_L4 if packet.len() >= transport + 8 => segment_udp(header, packet, transport, scratch, emit),
+        GSO_TCPV4 | GSO_TCPV6 if has_transport_header(tcp::LEN_MIN) => segment_tcp(header, packet, scratch, emit),
+        GSO_UDP_L4 if has_transport_header(udp::LEN) => segment_udp(header, packet, scratch, emit),
+        // The type is unknown, or the TCP or UDP header is cut off or overlaps the IP header.
         _ => {}
     }
 }
 
-fn segment_tcp(header: VnetHeader, packet: &[u8], ip_len: usize, scratch: &mut [u8], mut emit: impl FnMut(&[u8])) {
-    let tcp_len = usize::from(packet[ip_len + 12] >> 4) * 4;
-    let headers_len = ip_len + tcp_len;
-    let size = usize::from(header.gso_size);
-    if tcp_len < 20 || packet.len() < headers_len || size == 0 || headers_len + size > scratch.len() {
+/// Splits a TCP packet as a network card would. Each segment gets a copy of the headers, with its own sequence number,
+/// flags, IPv4 ID, length and checksums.
+fn segment_tcp(header: VnetHeader, packet: &[u8], scratch: &mut [u8], mut emit: impl FnMut(&[u8])) {
+    let tcp_at = header.transport_at();
+    let Some(tcp_len @ tcp::LEN_MIN..) = tcp::header_len(&packet[tcp_at..]) else { return };
+    let Some((headers, payload)) = packet.split_at_checked(tcp_at + tcp_len) else { return };
+    let chunk_len = usize::from(header.gso_size);
+    if chunk_len == 0 || headers.len() + chunk_len > scratch.len() {
         return;
     }
-    let sequence = u32::from_be_bytes([packet[ip_len + 4], packet[ip_len + 5], packet[ip_len + 6], packet[ip_len + 7]]);
-    let id = u16::from_be_bytes([packet[4], packet[5]]);
-    let flags = packet[ip_len + 13];
-    let payload = &packet[headers_len..];
-    let count = payload.len().div_ceil(size).max(1);
-    let mut offset: u32 = 0;
-    let mut number: u16 = 0;
-    for (index, part) in payload.chunks(size).enumerate() {
-        let (out, payload_sum) = begin_segment(scratch, &packet[..headers_len], part, ip_len, id.wrapping_add(number));
-        out[ip_len + 4..ip_len + 8].copy_from_slice(&sequence.wrapping_add(offset).to_be_bytes());
-        let mut own = flags;
+
+    let original_flags = headers[tcp_at + tcp::FLAGS_AT];
+    let mut sequence = u32_at(headers, tcp_at + tcp::SEQUENCE_AT);
+    let mut id = u16_at(headers, ipv4::ID_AT);
+    let count = payload.len().div_ceil(chunk_len);
+    for (index, chunk) in payload.chunks(chunk_len).enumerate() {
+        let mut flags = original_flags;
         if index > 0 {
-            own &= !CWR;
+            // The sender has reduced its congestion window once, so only the first segment says so.
+            flags &= !tcp::CWR;
         }
         if index + 1 < count {
-            own &= !(FIN | PSH);
+            // These flags refer to the end of the data, which is in the last segment.
+            flags &= !(tcp::FIN | tcp::PSH);
         }
-        out[ip_len + 13] = own;
-        finish_transport(out, PROTOCOL_TCP, ip_len..headers_len, payload_sum);
-        emit(out);
-        offset = offset.wrapping_add(u32::try_from(part.len()).unwrap_or(0));
-        number = number.wrapping_add(1);
+
+        let (segment, payload_sum) = begin_segment(scratch, headers, chunk, tcp_at, id);
+        write_u32(segment, tcp_at + tcp::SEQUENCE_AT, sequence);
+        segment[tcp_at + tcp::FLAGS_AT] = flags;
+        finish_transport(segment, PROTOCOL_TCP, tcp_at..headers.len(), payload_sum);
+        emit(segment);
+
+        // Sequence numbers count the bytes of the payload.
+        sequence = sequence.wrapping_add(u32::from(header.gso_size));
+        id = id.wrapping_add(1);
     }
 }
 
-fn segment_udp(header: VnetHeader, packet: &[u8], ip_len: usize, scratch: &mut [u8], mut emit: impl FnMut(&[u8])) {
-    let headers_len = ip_len + 8;
-    let size = usize::from(header.gso_size);
-    if size == 0 || headers_len + size > scratch.len() {
+/// Splits a UDP packet into datagrams. The sender has passed them to the kernel in one call, with `UDP_SEGMENT`.
+fn segment_udp(header: VnetHeader, packet: &[u8], scratch: &mut [u8], mut emit: impl FnMut(&[u8])) {
+    let udp_at = header.transport_at();
+    let (headers, payload) = packet.split_at(udp_at + udp::LEN);
+    let chunk_len = usize::from(header.gso_size);
+    if chunk_len == 0 || headers.len() + chunk_len > scratch.len() {
         return;
     }
-    let id = u16::from_be_bytes([packet[4], packet[5]]);
-    let mut number: u16 = 0;
-    for part in packet[headers_len..].chunks(size) {
-        let (out, payload_sum) = begin_segment(scratch, &packet[..headers_len], part, ip_len, id.wrapping_add(number));
-        let udp_len = u16::try_from(out.len() - ip_len).unwrap_or(u16::MAX);
-        out[ip_len + 4..ip_len + 6].copy_from_slice(&udp_len.to_be_bytes());
-        finish_transport(out, PROTOCOL_UDP, ip_len..headers_len, payload_sum);
-        emit(out);
-        number = number.wrapping_add(1);
+
+    let mut id = u16_at(headers, ipv4::ID_AT);
+    for chunk in payload.chunks(chunk_len) {
+        let (segment, payload_sum) = begin_segment(scratch, headers, chunk, udp_at, id);
+        write_udp_len(&mut segment[udp_at..]);
+        finish_transport(segment, PROTOCOL_UDP, udp_at..headers.len(), payload_sum);
+        emit(segment);
+        id = id.wrapping_add(1);
     }
 }
 
-/// Creates one segment of a large IP packet from its headers and a part of its payload. Returns the
-/// segment and the partial checksum of the segment's payload.
+/// Copies `headers` and one chunk of the payload to `scratch`, and completes the IP header. IPv6 ignores `ipv4_id`.
+///
+/// Returns the segment and the partial checksum of its payload. The caller must complete the TCP or UDP header.
 fn begin_segment<'a>(
     scratch: &'a mut [u8],
-    head: &[u8],
-    part: &[u8],
+    headers: &[u8],
+    chunk: &[u8],
     ip_len: usize,
-    id: u16,
+    ipv4_id: u16,
 ) -> (&'a mut [u8], PartialChecksum) {
-    let len = head.len() + part.len();
-    let out = &mut scratch[..len];
-    out[..head.len()].copy_from_slice(head);
-    let payload_sum = copy_and_sum(&mut out[head.len()..], part);
-    write_len(out, len);
-    if !is_ipv6(out) {
-        out[4..6].copy_from_slice(&id.to_be_bytes());
-        write_ipv4_checksum(out, ip_len);
+    let len = headers.len() + chunk.len();
+    let segment = &mut scratch[..len];
+    segment[..headers.len()].copy_from_slice(headers);
+    let payload_sum = copy_and_sum(&mut segment[headers.len()..], chunk);
+
+    write_len(segment, len);
+    if !is_ipv6(segment) {
+        write_u16(segment, ipv4::ID_AT, ipv4_id);
+        write_ipv4_checksum(segment, ip_len);
     }
-    (out, payload_sum)
-}
-
-/// Writes the length of a packet into its IP header.
-pub(super) fn write_len(packet: &mut [u8], len: usize) {
-    let (at, len) = if is_ipv6(packet) { (4, len - IPV6_LEN) } else { (2, len) };
-    packet[at..at + 2].copy_from_slice(&u16::try_from(len).unwrap_or(u16::MAX).to_be_bytes());
-}
-
-/// Writes the checksum into the TCP or UDP header at `header`.
-pub(super) fn finish_transport(packet: &mut [u8], protocol: u8, header: Range<usize>, payload_sum: PartialChecksum) {
-    let at = header.start + if protocol == PROTOCOL_TCP { TCP_CSUM_OFFSET } else { UDP_CSUM_OFFSET };
-    packet[at..at + 2].fill(0);
-    let pseudo = pseudo_header(packet, protocol, packet.len() - header.start);
-    let total = pseudo + sum(&packet[header]) + payload_sum;
-    write_checksum(packet, protocol, at, total);
-}
-
-fn write_checksum(packet: &mut [u8], protocol: u8, at: usize, total: PartialChecksum) {
-    let checksum = !fold(total);
-    // Send a computed UDP checksum of zero as 0xffff, because zero means "no checksum" (RFC 768).
-    let checksum = if checksum == 0 && protocol == PROTOCOL_UDP { u16::MAX } else { checksum };
-    packet[at..at + 2].copy_from_slice(&checksum.to_ne_bytes());
+    (segment, payload_sum)
 }

@@ -51,22 +51,25 @@ impl PathMtu {
     /// Returns the sizes of the probes to send on this tick. None is larger than `bytes_max`.
     pub(crate) fn poll_probes(&mut self, bytes_max: u16, is_check_due: bool) -> Vec<u16> {
         match self.state {
+            // The search is over: larger probes get no answer, or there are none.
             State::Searching { answered } if self.ticks > TICKS_MAX || answered >= Some(bytes_max) => {
                 // Without any answer, the peer is down or too old, which says nothing about the path.
                 *self = Self { bytes: answered.or(self.bytes), state: State::Confirming, ticks: 0 };
             }
+            // The known size no longer arrives. Search again, and keep using it until there is a result.
             State::Confirming if self.ticks > TICKS_MAX => *self = Self { bytes: self.bytes, ..Self::default() },
             State::Searching { .. } | State::Confirming => {}
         }
         let mut probes = match self.state {
             State::Confirming if self.ticks == 0 && !is_check_due => return Vec::new(),
+            // An answer to the second probe shows that the path has grown.
             State::Confirming => {
                 let bytes = self.bytes.unwrap_or(PROBE_BYTES_MIN).min(bytes_max);
                 vec![bytes, bytes.saturating_add(1)]
             }
             // Most paths carry the largest packets, so the first round only probes that size.
             State::Searching { answered: None } if self.ticks == 0 => vec![bytes_max],
-            // Each round finds the highest bit of the distance to the path MTU.
+            // Probe 1, 2, 4, 8, … bytes above the largest answer. Each round at least halves the remaining distance.
             State::Searching { answered } => {
                 let start = answered.unwrap_or(PROBE_BYTES_MIN - 1);
                 let steps = (0..u16::BITS).filter_map(|bit| start.checked_add(1 << bit));
@@ -88,9 +91,11 @@ impl PathMtu {
             State::Confirming => self.bytes,
         };
         if bytes >= PROBE_BYTES_MIN && Some(bytes) > largest {
+            // The path carries more than was known, so search on from there.
             self.state = State::Searching { answered: Some(bytes) };
             self.ticks = 0;
         } else if matches!(self.state, State::Confirming) && Some(bytes) == largest {
+            // The result still holds.
             self.ticks = 0;
         }
     }
@@ -137,6 +142,7 @@ mod tests {
     #[test]
     fn outage_keeps_the_result() {
         let mut mtu = PathMtu::default();
+        // A path that carries 0 bytes is down.
         assert_eq!(measure(&mut mtu, 0, 0), [None]);
         assert_eq!(measure(&mut mtu, 1400, 0), [None, Some(1400)]);
         assert_eq!(measure(&mut mtu, 0, 0), [Some(1400)]);

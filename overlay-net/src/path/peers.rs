@@ -15,7 +15,7 @@ use boringtun::noise::rate_limiter::RateLimiter;
 use boringtun::x25519::{PublicKey, StaticSecret};
 use skep_model::{IpSubnet, NodeId, SecretBytes};
 
-use super::frame;
+use super::headers;
 use super::message::{DataPathState, PeerConfig, PeerIndex, TunnelStatus};
 use super::mtu::{ASSUMED_BYTES, PathMtu, udp_headers_len};
 use crate::keys::private_key;
@@ -145,21 +145,19 @@ impl TunnelPeer {
                 }));
             }
         }
-        let state = before.map_or_else(
-            || {
-                Arc::new(PeerState {
-                    endpoint: Mutex::new(config.endpoint),
-                    announced: Mutex::new(config.endpoint),
-                    handshake_answered: Mutex::default(),
-                    sent: AtomicU64::new(0),
-                    received: AtomicU64::new(0),
-                    known_since: Instant::now(),
-                    answered: Mutex::default(),
-                    path_mtu: Mutex::default(),
-                })
-            },
-            |before| before.state.clone(),
-        );
+        let state = match before {
+            Some(before) => before.state.clone(),
+            None => Arc::new(PeerState {
+                endpoint: Mutex::new(config.endpoint),
+                announced: Mutex::new(config.endpoint),
+                handshake_answered: Mutex::default(),
+                sent: AtomicU64::new(0),
+                received: AtomicU64::new(0),
+                known_since: Instant::now(),
+                answered: Mutex::default(),
+                path_mtu: Mutex::default(),
+            }),
+        };
         let peer = Self { node: config.node, index, pairs, path_mtu_bytes_max: config.path_mtu_bytes_max, state };
         // If the managers report a new address for the peer, send packets there from now on.
         if peer.announced() != config.endpoint {
@@ -252,7 +250,7 @@ impl TunnelPeer {
         self.path_mtu().poll_probes(self.path_mtu_bytes_max, is_check_due)
     }
 
-    /// Returns the length of a packet that becomes an IP packet of `bytes` in the tunnel.
+    /// Returns how long a packet may be, so that it has `bytes` on the wire, with encryption and the UDP and IP headers.
     pub(crate) fn packet_len(&self, bytes: u16) -> usize {
         usize::from(bytes - udp_headers_len(self.endpoint().ip().to_canonical())) - ENCRYPTION_OVERHEAD
     }
@@ -294,10 +292,20 @@ pub(crate) enum TunnelDirection {
 /// Maximum number of tunnel pairs per peer.
 const PAIRS_MAX: u8 = 128;
 
-/// Returns a tunnel's 24-bit id, which is unique on this node. The peer includes the id in each
-/// message.
+// The peer includes a 32-bit receiver index in each message. This node has chosen it during the handshake:
+//
+// | pair: 7 bits | peer index: 16 bits | inbound: 1 bit | session: 8 bits |
+//
+// boringtun chooses the session. The other 24 bits are the tunnel's number, in which the fields have these positions.
+const PAIR_SHIFT: u32 = 17;
+const PEER_SHIFT: u32 = 1;
+const INBOUND_BIT: u32 = 1;
+const SESSION_BITS: u32 = 8;
+
+/// Returns a tunnel's 24-bit number, which is unique on this node.
 fn tunnel_number(index: PeerIndex, pair: u8, direction: TunnelDirection) -> u32 {
-    u32::from(pair) << 17 | u32::from(index) << 1 | u32::from(direction == TunnelDirection::Inbound)
+    let inbound = if direction == TunnelDirection::Inbound { INBOUND_BIT } else { 0 };
+    u32::from(pair) << PAIR_SHIFT | u32::from(index) << PEER_SHIFT | inbound
 }
 
 /// A key pair of this node.
@@ -330,9 +338,12 @@ pub(crate) type TunnelRef<'a> = (&'a Arc<TunnelPeer>, &'a Arc<TunnelPair>, Tunne
 pub(crate) struct PeerTable {
     keys: Vec<Arc<KeyPair>>,
     by_index: BTreeMap<PeerIndex, Arc<TunnelPeer>>,
+    /// The peer on which each address of a remote container is.
     addresses: HashMap<IpAddr, PeerIndex>,
+    /// The subnets of all overlay networks on this node.
     subnets: Vec<IpSubnet>,
     gateways: Vec<IpAddr>,
+    /// The subnets of the ingress network.
     ingress: Vec<IpSubnet>,
 }
 
@@ -369,10 +380,10 @@ impl PeerTable {
     /// Looks up a tunnel by the receiver index in a WireGuard message header. The upper 24 bits of
     /// the index identify the tunnel.
     pub(crate) fn by_receiver(&self, receiver: u32) -> Option<TunnelRef<'_>> {
-        let number = receiver >> 8;
-        let direction = if number & 1 == 1 { TunnelDirection::Inbound } else { TunnelDirection::Outbound };
-        let peer = self.get(PeerIndex::try_from(number >> 1 & u32::from(PeerIndex::MAX)).ok()?)?;
-        let pair = peer.pairs.iter().find(|pair| u32::from(pair.number) == number >> 17)?;
+        let number = receiver >> SESSION_BITS;
+        let direction = if number & INBOUND_BIT != 0 { TunnelDirection::Inbound } else { TunnelDirection::Outbound };
+        let peer = self.get(PeerIndex::try_from((number >> PEER_SHIFT) & u32::from(PeerIndex::MAX)).ok()?)?;
+        let pair = peer.pairs.iter().find(|pair| u32::from(pair.number) == number >> PAIR_SHIFT)?;
         Some((peer, pair, direction))
     }
 
@@ -399,20 +410,22 @@ impl PeerTable {
         if to != BY_ADDRESS {
             return self.get(to);
         }
-        let (_, destination) = frame::addresses(packet)?;
+        let (_, destination) = headers::addresses(packet)?;
         self.get(*self.addresses.get(&destination)?)
     }
 
     /// Returns whether to accept `packet` from `peer`. The packet must come from a container on
     /// that peer, be ICMP from a gateway, or be external traffic to an ingress network.
     pub(crate) fn accepts(&self, peer: PeerIndex, packet: &[u8]) -> bool {
-        let Some((source, destination)) = frame::addresses(packet) else { return false };
+        let Some((source, destination)) = headers::addresses(packet) else { return false };
         if self.addresses.get(&source) == Some(&peer) {
             return true;
         }
-        if self.gateways.contains(&source) && frame::is_icmp(packet) {
+        // Every node has the gateway addresses, and sends errors such as "host unreachable" from them.
+        if self.gateways.contains(&source) && headers::is_icmp(packet) {
             return true;
         }
+        // The routing mesh keeps the client's address, which can be any address outside of the overlay networks.
         let is_external = !self.subnets.iter().any(|subnet| subnet.contains(source));
         is_external && self.ingress.iter().any(|ingress| ingress.contains(destination))
     }
@@ -426,8 +439,10 @@ pub(crate) const SILENCE_SECS_MAX: u64 = 6;
 mod tests {
     use boringtun::noise::TunnResult;
 
+    use super::headers::PROTOCOL_TCP;
     use super::*;
 
+    /// Returns an IP header without a payload.
     fn packet(source: &str, destination: &str, protocol: u8) -> Vec<u8> {
         let ends = [source, destination].map(|text| text.parse::<IpAddr>().unwrap());
         match ends {
@@ -460,50 +475,122 @@ mod tests {
         }
     }
 
-    /// Asserts that packets with spoofed source addresses are rejected and valid ones accepted.
-    /// `entry` and `inner` are the address prefixes of an ingress and a regular network.
-    #[track_caller]
-    fn check_admission([entry, inner]: [&str; 2], subnets: [IpSubnet; 2], external: &str, (icmp, other): (u8, u8)) {
-        let [gateway, first, second, local] = [1, 2, 3, 9].map(|host| format!("{inner}{host}"));
-        let published = format!("{entry}9");
-        let address = |text: &str| text.parse::<IpAddr>().unwrap();
-        let state = DataPathState {
-            peers: [(1, peer(1)), (2, peer(2))].into(),
-            addresses: [(address(&first), 1), (address(&second), 2)].into(),
-            subnets: subnets.into(),
-            gateways: [address(&gateway)].into(),
-            ingress: [subnets[0]].into(),
-            keys: vec![key(7)],
-            ..DataPathState::default()
-        };
-        let peers = PeerTable::new(&state, &PeerTable::default());
-        let own = packet(&first, &local, 6);
-        assert!(peers.accepts(1, &own) && !peers.accepts(2, &own));
-        assert!(!peers.accepts(1, &packet(&format!("{inner}7"), &local, 6)), "an unused address");
-        assert!(peers.accepts(1, &packet(external, &published, 6)), "a client from outside, to the ingress network");
-        assert!(!peers.accepts(1, &packet(external, &local, 6)), "from outside into a network");
-        assert!(peers.accepts(1, &packet(&gateway, &local, icmp)), "an ICMP message from a gateway");
-        assert!(!peers.accepts(1, &packet(&gateway, &local, 6)), "a connection from a gateway");
-        assert!(!peers.accepts(1, &packet(&gateway, &local, other)), "an ICMP message of the other address family");
-        assert!(!peers.accepts(1, &own[..own.len() - 1]), "a truncated packet");
-        let to = |packet: &[u8]| peers.route(BY_ADDRESS, packet).map(|peer| peer.index);
-        assert_eq!(to(&packet(&local, &second, 6)), Some(2));
-        assert_eq!(to(&packet(&local, &format!("{inner}8"), 6)), None);
-        assert_eq!(peers.route(1, &own).map(|peer| peer.index), Some(1));
+    /// The addresses and protocol numbers that a test uses with one IP version.
+    struct Family {
+        /// The ingress network, and another overlay network. An address is the prefix followed by a number.
+        ingress_prefix: &'static str,
+        app_prefix: &'static str,
+        prefix_len: u8,
+        /// A client outside of the cluster.
+        external: &'static str,
+        icmp: u8,
+        icmp_of_other_family: u8,
+    }
+
+    const FAMILIES: [Family; 2] = [
+        Family {
+            ingress_prefix: "10.0.0.",
+            app_prefix: "10.0.1.",
+            prefix_len: 24,
+            external: "192.0.2.1",
+            icmp: 1,
+            icmp_of_other_family: 58,
+        },
+        Family {
+            ingress_prefix: "fd00::",
+            app_prefix: "fd00:1::",
+            prefix_len: 64,
+            external: "2001:db8::1",
+            icmp: 58,
+            icmp_of_other_family: 1,
+        },
+    ];
+
+    // The last part of the addresses in the other overlay network.
+    const GATEWAY: u8 = 1;
+    const ON_PEER_1: u8 = 2;
+    const ON_PEER_2: u8 = 3;
+    const UNUSED: u8 = 7;
+    const LOCAL: u8 = 9;
+
+    impl Family {
+        fn app(&self, host: u8) -> String {
+            format!("{}{host}", self.app_prefix)
+        }
+
+        /// Returns a TCP packet between two addresses of the other overlay network.
+        fn tcp(&self, from: u8, to: u8) -> Vec<u8> {
+            packet(&self.app(from), &self.app(to), PROTOCOL_TCP)
+        }
+
+        /// Returns a table with the peers 1 and 2, which have one container each.
+        fn peers(&self) -> PeerTable {
+            let address = |host| self.app(host).parse::<IpAddr>().unwrap();
+            let subnet = |prefix: &str| {
+                let text = format!("{prefix}0/{}", self.prefix_len);
+                text.parse().map_or_else(|_| IpSubnet::V6(text.parse().unwrap()), IpSubnet::V4)
+            };
+            let state = DataPathState {
+                peers: [(1, peer(1)), (2, peer(2))].into(),
+                addresses: [(address(ON_PEER_1), 1), (address(ON_PEER_2), 2)].into(),
+                subnets: [subnet(self.ingress_prefix), subnet(self.app_prefix)].into(),
+                gateways: [address(GATEWAY)].into(),
+                ingress: [subnet(self.ingress_prefix)].into(),
+                keys: vec![key(7)],
+                ..DataPathState::default()
+            };
+            PeerTable::new(&state, &PeerTable::default())
+        }
     }
 
     #[test]
     fn nodes_only_send_from_addresses_of_their_tasks() {
-        let v4 = ["10.0.0.0/24", "10.0.1.0/24"].map(|text| IpSubnet::V4(text.parse().unwrap()));
-        check_admission(["10.0.0.", "10.0.1."], v4, "192.0.2.1", (1, 58));
-        let v6 = ["fd00::/64", "fd00:1::/64"].map(|text| IpSubnet::V6(text.parse().unwrap()));
-        check_admission(["fd00::", "fd00:1::"], v6, "2001:db8::1", (58, 1));
+        for family in FAMILIES {
+            let peers = family.peers();
+            let own = family.tcp(ON_PEER_1, LOCAL);
+            assert!(peers.accepts(1, &own));
+            assert!(!peers.accepts(2, &own), "the address of another peer");
+            assert!(!peers.accepts(1, &family.tcp(UNUSED, LOCAL)), "an unused address");
+            assert!(!peers.accepts(1, &own[..own.len() - 1]), "a truncated packet");
+        }
+    }
+
+    #[test]
+    fn external_clients_only_reach_the_ingress_network() {
+        for family in FAMILIES {
+            let accepts = |to: &str| family.peers().accepts(1, &packet(family.external, to, PROTOCOL_TCP));
+            assert!(accepts(&format!("{}{LOCAL}", family.ingress_prefix)));
+            assert!(!accepts(&family.app(LOCAL)));
+        }
+    }
+
+    #[test]
+    fn gateways_only_send_icmp() {
+        for family in FAMILIES {
+            let accepts =
+                |protocol| family.peers().accepts(1, &packet(&family.app(GATEWAY), &family.app(LOCAL), protocol));
+            assert!(accepts(family.icmp));
+            assert!(!accepts(PROTOCOL_TCP));
+            assert!(!accepts(family.icmp_of_other_family));
+        }
+    }
+
+    #[test]
+    fn packet_goes_to_the_peer_with_its_destination_unless_the_frame_names_a_peer() {
+        for family in FAMILIES {
+            let peers = family.peers();
+            let route = |named, to| peers.route(named, &family.tcp(LOCAL, to)).map(|peer| peer.index);
+            assert_eq!(route(BY_ADDRESS, ON_PEER_2), Some(2));
+            assert_eq!(route(BY_ADDRESS, UNUSED), None);
+            assert_eq!(route(1, UNUSED), Some(1));
+        }
     }
 
     fn key(number: u8) -> SecretBytes {
         SecretBytes::new(vec![number; 32])
     }
 
+    /// Returns a state with the single peer 300. Each number in `own` and `peer_key` stands for a key, the active one first.
     fn one_peer(own: &[u8], peer_key: &[u8]) -> DataPathState {
         let config = PeerConfig {
             node: NodeId::from_u128(1),

@@ -27,7 +27,8 @@ use super::batch_socket::{BatchSocket, wait};
 use super::batches::{ReceiveBatch, SCRATCH_LEN, SendBatch};
 use super::control::ControlMessage;
 use super::fit::segment_to_fit;
-use super::frame::{HEAD_LEN, PACKET_LEN_MAX, VNET_LEN, VnetHeader, ethertype};
+use super::frame::{HEAD_LEN, PACKET_LEN_MAX, VNET_LEN, VnetHeader};
+use super::headers::{ethernet, ethertype};
 use super::peers::{PeerTable, TunnelDirection, TunnelRef, peer_of_mac};
 use super::tunnels::Tunnels;
 
@@ -35,6 +36,7 @@ use super::tunnels::Tunnels;
 /// the kernel has merged. A larger batch would leave the CPU cache before it is decrypted.
 const RECEIVED_MAX: usize = 8;
 
+/// One queue of the TAP device, with the tunnels that all queues share.
 pub(crate) struct TapQueue {
     pub(crate) number: u8,
     pub(crate) tap: File,
@@ -44,12 +46,10 @@ pub(crate) struct TapQueue {
 impl TapQueue {
     /// Starts the queue's encryption and decryption threads, which run until the process exits.
     pub(crate) fn start(self) -> io::Result<()> {
-        let queue = Arc::new(self);
-        for (name, run) in [("encrypt", Self::encrypt_loop as fn(&Self)), ("decrypt", Self::decrypt_loop as fn(&Self))]
-        {
-            let queue = queue.clone();
-            std::thread::Builder::new().name(name.into()).spawn(move || run(&queue))?;
-        }
+        let sending = Arc::new(self);
+        let receiving = sending.clone();
+        std::thread::Builder::new().name("encrypt".into()).spawn(move || sending.encrypt_loop())?;
+        std::thread::Builder::new().name("decrypt".into()).spawn(move || receiving.decrypt_loop())?;
         Ok(())
     }
 
@@ -80,17 +80,25 @@ impl TapQueue {
     /// Encrypts and sends a frame from the kernel.
     fn encrypt(&self, frame: &mut [u8], scratch: &mut [u8], batch: &mut SendBatch<'_>) {
         let Some(header) = VnetHeader::read(frame) else { return };
-        if frame.len() <= HEAD_LEN || frame[VNET_LEN + 12..HEAD_LEN] != ethertype(&frame[HEAD_LEN..]) {
+        let Some((head, packet)) = frame.split_at_mut_checked(HEAD_LEN) else { return };
+        let ethernet_header = &head[VNET_LEN..];
+        // Tunnels only carry IP packets, and not ARP, for example.
+        if packet.is_empty() || ethernet_header[ethernet::TYPE] != ethertype(packet) {
             return;
         }
-        let Some(to) = peer_of_mac(&frame[VNET_LEN..VNET_LEN + 6]) else { return };
-        let packet = &mut frame[HEAD_LEN..];
+
+        // The kernel's route has chosen the destination MAC address, which stands for a peer. A container must not be
+        // able to send what the peer would take for this node's ping.
+        let Some(to) = peer_of_mac(&ethernet_header[ethernet::DESTINATION]) else { return };
         let peers = self.tunnels.peers();
-        let Some(peer) = peers.route(to, packet).filter(|_| !ControlMessage::matches(packet)) else {
+        let peer = if ControlMessage::matches(packet) { None } else { peers.route(to, packet) };
+        let Some(peer) = peer else {
             self.tunnels.drops.unroutable.fetch_add(1, Ordering::Relaxed);
             return;
         };
+        // There is no tunnel while the peer has announced no key.
         let Some(pair) = peer.in_use() else { return };
+
         let mut sent = 0;
         let len_max = peer.packet_len_max();
         batch.set_destination(peer.endpoint());
@@ -129,6 +137,7 @@ impl TapQueue {
             };
             for (meta, buffer) in metas.iter().zip(&storage).take(received) {
                 let from = SocketAddr::new(meta.addr.ip().to_canonical(), meta.addr.port());
+                // The kernel may have merged several datagrams of `stride` bytes each (UDP GRO).
                 for datagram in buffer[..meta.len].chunks(meta.stride.max(1)) {
                     self.decrypt(datagram, from, &mut batch);
                 }
@@ -138,7 +147,7 @@ impl TapQueue {
         }
     }
 
-    /// Decrypts a datagram.
+    /// Handles a datagram from the network: a step of a handshake, or an encrypted packet. Drops anything else.
     fn decrypt(&self, datagram: &[u8], from: SocketAddr, batch: &mut ReceiveBatch) {
         let peers = self.tunnels.peers();
         let Ok(parsed) = Tunn::parse_incoming_packet(datagram) else { return };
@@ -176,6 +185,7 @@ impl TapQueue {
             return batch.discard(position);
         }
 
+        // The datagram is authentic, so its source is the peer's current address, even behind NAT.
         peer.set_endpoint(from);
         if peers.accepts(peer.index, packet) {
             batch.push(position, peer.index, len, &self.tap);
@@ -192,7 +202,9 @@ impl TapQueue {
 /// use it less often.
 #[derive(Default)]
 struct AdaptivePoll {
+    /// When the current wait began. `None` while packets arrive.
     idle_since: Option<Instant>,
+    /// Whether the current wait still uses busy polling.
     polling: bool,
     /// Number of consecutive polling attempts during which no packet arrived.
     failed_polls: u32,
@@ -200,25 +212,28 @@ struct AdaptivePoll {
     skipped_polls: u32,
 }
 
-/// How long to poll before sleeping. Polling for longer takes the processor from busy containers.
+/// How long to poll before sleeping. Polling for longer takes the CPU from busy containers.
 const BUSY_POLL_DURATION: Duration = Duration::from_micros(20);
 /// Cap on the exponential backoff of busy polling. At the cap, a thread busy-polls about once per
 /// 2^7 waits for packets.
 const FAILED_POLLS_MAX: u32 = 7;
 
 impl AdaptivePoll {
-    /// Yields the processor if polling is worthwhile, and otherwise sleeps until there are packets.
+    /// Yields the CPU if polling is worthwhile, and otherwise sleeps until there are packets.
     /// May return early: the caller has to check for packets again.
     fn wait(&mut self, file: &impl AsFd) {
+        // At the start of a wait, decide whether to poll.
         let idle_since = *self.idle_since.get_or_insert_with(|| {
             self.polling = self.skipped_polls == 0;
             self.skipped_polls = self.skipped_polls.saturating_sub(1);
             Instant::now()
         });
-        if self.polling && idle_since.elapsed() < BUSY_POLL_DURATION {
-            return std::thread::yield_now();
-        }
-        if std::mem::take(&mut self.polling) {
+        if self.polling {
+            if idle_since.elapsed() < BUSY_POLL_DURATION {
+                return std::thread::yield_now();
+            }
+            // Polling has found nothing, so skip it for twice as many waits as last time.
+            self.polling = false;
             self.failed_polls = (self.failed_polls + 1).min(FAILED_POLLS_MAX);
             self.skipped_polls = 1 << self.failed_polls;
         }
@@ -227,8 +242,11 @@ impl AdaptivePoll {
 
     /// Records that packets have arrived.
     fn packets_arrived(&mut self) {
-        if self.idle_since.take().is_some() && std::mem::take(&mut self.polling) {
+        if self.polling {
+            // Polling has paid off.
             self.failed_polls = 0;
         }
+        self.polling = false;
+        self.idle_since = None;
     }
 }

@@ -10,9 +10,9 @@ use std::os::fd::AsRawFd as _;
 
 use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrStorage, sendto, socket};
 
-use super::frame::{ACK, PROTOCOL_TCP, finish_transport, sum, write_len};
+use super::checksum::{finish_transport, sum};
+use super::headers::{PROTOCOL_TCP, tcp, write_len, write_u16};
 
-const SYN: u8 = 0x02;
 const HOP_LIMIT: u8 = 64;
 
 /// Sends a tickle from `server` to `client`, in the namespace of the calling thread.
@@ -39,10 +39,16 @@ fn packet(server: SocketAddr, client: SocketAddr) -> Option<Vec<u8>> {
         (IpAddr::V4(_), IpAddr::V6(_)) | (IpAddr::V6(_), IpAddr::V4(_)) => return None,
     };
     let ip_len = packet.len();
-    packet.extend(server.port().to_be_bytes());
-    packet.extend(client.port().to_be_bytes());
-    // The sequence and acknowledgement numbers, the header's length, the flags, the window, the checksum and the pointer.
-    packet.extend([0, 0, 0, 0, 0, 0, 0, 0, 0x50, SYN | ACK, 0xff, 0xff, 0, 0, 0, 0]);
+
+    // The sequence and acknowledgement numbers stay zero: the client answers whatever they are.
+    let mut header = [0; tcp::LEN_MIN];
+    write_u16(&mut header, tcp::SOURCE_PORT_AT, server.port());
+    write_u16(&mut header, tcp::DESTINATION_PORT_AT, client.port());
+    header[tcp::DATA_OFFSET_AT] = 5 << 4;
+    header[tcp::FLAGS_AT] = tcp::SYN | tcp::ACK;
+    write_u16(&mut header, tcp::WINDOW_AT, u16::MAX);
+    packet.extend(header);
+
     let len = packet.len();
     write_len(&mut packet, len);
     finish_transport(&mut packet, PROTOCOL_TCP, ip_len..len, sum(&[]));

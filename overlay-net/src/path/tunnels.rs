@@ -101,6 +101,7 @@ impl Tunnels {
         }
     }
 
+    /// Answers a ping through the tunnel on which it has arrived, or records the answer to a ping.
     pub(crate) fn handle_control_message(
         &self,
         (peer, pair, direction): TunnelRef<'_>,
@@ -116,6 +117,7 @@ impl Tunnels {
         }
     }
 
+    /// Passes a handshake message to its tunnel, and sends what the tunnel returns. `message` is the parsed `datagram`.
     pub(crate) fn handle_handshake(&self, message: &Packet<'_>, datagram: &[u8], from: SocketAddr, scratch: &mut [u8]) {
         let peers = self.peers.load();
         let Some((peer, pair, direction)) = self.sender(&peers, message, datagram, from, scratch) else { return };
@@ -184,6 +186,7 @@ impl Tunnels {
         }
     }
 
+    /// Runs WireGuard's timers, which repeat handshakes and send keepalives, and pings the peers. Never returns.
     fn run_timers(&self) {
         let mut scratch = vec![0; SCRATCH_LEN];
         for round in (0..PING_PERIODS).cycle() {
@@ -206,7 +209,8 @@ impl Tunnels {
     /// Sends a small ping if `is_due`, and the probes for the path MTU.
     fn ping(&self, peer: &TunnelPeer, is_due: bool, scratch: &mut [u8]) {
         let Some(pair) = peer.in_use() else { return };
-        for probe_bytes in is_due.then_some(0).into_iter().chain(peer.poll_probes(is_due)) {
+        let plain_ping = is_due.then_some(0);
+        for probe_bytes in plain_ping.into_iter().chain(peer.poll_probes(is_due)) {
             let ping = ControlMessage::Ping { probe_bytes };
             self.send_control_message(ping, peer, (pair, TunnelDirection::Outbound), scratch);
         }
@@ -222,7 +226,7 @@ impl Tunnels {
     ) {
         let mut packet = message.encode();
         if let ControlMessage::Ping { probe_bytes: bytes @ 1.. } = message {
-            // The receiver's WireGuard removes everything after the length in the IP header.
+            // Pad the probe to its size. The receiver's WireGuard removes everything after the length in the IP header.
             packet.resize(peer.packet_len(bytes), 0);
         }
         let encrypted = pair.tunnel(direction).encapsulate(&packet, scratch);

@@ -11,10 +11,9 @@ use blake2::{Blake2s256, Blake2sMac};
 use boringtun::x25519::{PublicKey, StaticSecret};
 use skep_model::{IpSubnet, NodeId, SecretBytes};
 
-use super::super::frame::{
-    IPV6_LEN, PROTOCOL_TCP, PROTOCOL_UDP, PSH, TCP_CSUM_OFFSET, UDP_CSUM_OFFSET, finish_transport, ip_header_len,
-    is_ipv6, protocol, segment, sum, u16_at,
-};
+use super::super::checksum::{finish_transport, sum};
+use super::super::frame::segment;
+use super::super::headers::{PROTOCOL_TCP, PROTOCOL_UDP, ip_header_len, is_ipv6, protocol, read_len, tcp, u16_at, udp};
 use super::super::message::{DataPathState, PeerConfig, PeerIndex};
 use super::*;
 use crate::path::control::tests::message_of_kind;
@@ -108,7 +107,7 @@ fn encrypted(peer: &mut Tunn, packet: &[u8]) -> Vec<u8> {
 /// Returns the length of an IP packet according to its header.
 fn declared_len(packet: &[u8]) -> Option<usize> {
     ip_header_len(packet)?;
-    Some(if is_ipv6(packet) { IPV6_LEN + u16_at(packet, 4) } else { u16_at(packet, 2) })
+    Some(read_len(packet))
 }
 
 /// Splits the input into IP packets, according to the lengths in their headers.
@@ -126,8 +125,8 @@ fn packets(mut bytes: &[u8]) -> Vec<Vec<u8>> {
 /// Returns the position of the TCP or UDP checksum. `ip_len` is the length of the IP header.
 fn checksum_offset(packet: &[u8], ip_len: usize) -> Option<usize> {
     let (offset, headers_len) = match protocol(packet) {
-        PROTOCOL_TCP => (TCP_CSUM_OFFSET, 20),
-        PROTOCOL_UDP => (UDP_CSUM_OFFSET, 8),
+        PROTOCOL_TCP => (tcp::CHECKSUM_AT, tcp::LEN_MIN),
+        PROTOCOL_UDP => (udp::CHECKSUM_AT, udp::LEN),
         _ => return None,
     };
     (packet.len() >= ip_len + headers_len).then_some(ip_len + offset)
@@ -140,7 +139,7 @@ fn with_checksum(packet: &[u8]) -> Vec<u8> {
     let Some(ip_len) = ip_header_len(&packet) else { return packet };
     if checksum_offset(&packet, ip_len).is_some_and(|at| u16_at(&packet, at) != 0) {
         let protocol = protocol(&packet);
-        let headers_len = if protocol == PROTOCOL_TCP { 20 } else { 8 };
+        let headers_len = if protocol == PROTOCOL_TCP { tcp::LEN_MIN } else { udp::LEN };
         let payload = sum(&packet[ip_len + headers_len..]);
         finish_transport(&mut packet, protocol, ip_len..ip_len + headers_len, payload);
     }
@@ -159,7 +158,7 @@ fn normalized(packet: &[u8]) -> Vec<u8> {
     if let Some(at) = checksum_offset(&packet, ip_len) {
         packet[at..at + 2].fill(0);
         if protocol(&packet) == PROTOCOL_TCP {
-            packet[ip_len + 13] &= !PSH;
+            packet[ip_len + tcp::FLAGS_AT] &= !tcp::PSH;
         }
     }
     packet
