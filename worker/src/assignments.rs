@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use skep_engine::InMemoryFile;
 use skep_model::config::CONFIG_LEN_MAX;
-use skep_model::container::{ContainerSpec, FileTarget};
+use skep_model::container::{ConfigReference, ContainerSpec, FileTarget, SecretReference};
 use skep_model::csi_volume::VolumeAssignment;
 use skep_model::expansion::{LookupResult, TemplateContext, TemplateNode};
 use skep_model::secret::SECRET_LEN_MAX;
@@ -68,55 +68,72 @@ impl SecretAndConfigStore {
         let stored = self.lock();
         let context = TemplateContext::new(task, node);
         let container = task.spec.container.expanded(&context).map_err(|error| error.to_string())?;
-        let fill = |content: &SecretOrConfigContent, name: &str| {
-            if !content.is_template {
-                return Ok(content.bytes.clone());
-            }
-            // Template errors must not contain secrets: anyone who can see the task can read its
-            // error message.
-            let hide_details = Cell::new(content.is_secret);
-            let missing = RefCell::new(None);
-            let other = |kind: &str, name: &str| {
-                let found = stored.template_lookup(&container, kind, name);
-                hide_details.set(hide_details.get() || kind == "secret");
-                if let Some(Err(reason)) = &found {
-                    missing.replace(Some(reason.clone()));
-                }
-                found
-            };
-            let expanded = context.expand_payload(text(&content.bytes, name)?, &other).map_err(|error| {
-                let reason = match (missing.take(), hide_details.get()) {
-                    (Some(reason), _) => reason,
-                    (None, true) => {
-                        "its template refers to something that does not exist, or contains an invalid expression".into()
-                    }
-                    (None, false) => error.to_string(),
-                };
-                format!("cannot expand the template of {name}: {reason}")
-            })?;
-            match expanded.len() {
-                len if len > content.len_max => Err(format!(
-                    "{name} has {len} bytes after template expansion: at most {} are allowed",
-                    content.len_max
-                )),
-                _ => Ok(SecretBytes::new(expanded.into_bytes())),
-            }
-        };
-        let file = |dir: &str, file: &FileTarget, content: Option<&SecretOrConfigContent>, name: &str| {
+        let file = |default_dir: &str, target: &FileTarget, content: Option<&SecretOrConfigContent>, name: &str| {
             let content = content.ok_or_else(|| format!("this node has not received {name} from the managers"))?;
-            payload(dir, file, fill(content, name)?, name)
+            let bytes = if content.is_template {
+                stored.expand(content, name, &container, &context)?
+            } else {
+                content.bytes.clone()
+            };
+            payload(default_dir, target, bytes, name)
         };
-        let secrets = container.secrets.iter().map(|reference| {
-            file("/run/secrets", &reference.file, stored.secrets.get(&reference.secret_id), &reference.secret_name)
-        });
-        let configs = container.configs.iter().map(|reference| {
-            file("", &reference.file, stored.configs.get(&reference.config_id), &reference.config_name)
-        });
-        secrets.chain(configs).collect()
+
+        let mut files = Vec::new();
+        for SecretReference { file: target, secret_id, secret_name } in &container.secrets {
+            files.push(file("/run/secrets", target, stored.secrets.get(secret_id), secret_name)?);
+        }
+        for ConfigReference { file: target, config_id, config_name } in &container.configs {
+            files.push(file("", target, stored.configs.get(config_id), config_name)?);
+        }
+        Ok(files)
     }
 }
 
 impl SecretsAndConfigs {
+    /// Expands the template in the secret or config `name` for one task.
+    fn expand(
+        &self,
+        content: &SecretOrConfigContent,
+        name: &str,
+        container: &ContainerSpec,
+        context: &TemplateContext,
+    ) -> Result<SecretBytes, String> {
+        // The expansion calls `lookup` for each template function. It records what the error message depends on.
+        let involves_secret = Cell::new(content.is_secret);
+        let lookup_error = RefCell::new(None);
+        let lookup = |function: &str, argument: &str| {
+            if function == "secret" {
+                involves_secret.set(true);
+            }
+            let found = self.template_lookup(container, function, argument);
+            if let Some(Err(reason)) = &found {
+                lookup_error.replace(Some(reason.clone()));
+            }
+            found
+        };
+
+        let expanded = context.expand_payload(text(&content.bytes, name)?, &lookup).map_err(|error| {
+            let reason = match lookup_error.take() {
+                Some(reason) => reason,
+                // The error may quote the secret, and anyone who can see the task can read its error.
+                None if involves_secret.get() => {
+                    "its template refers to something that does not exist, or contains an invalid expression".into()
+                }
+                None => error.to_string(),
+            };
+            format!("cannot expand the template of {name}: {reason}")
+        })?;
+
+        let len = expanded.len();
+        if len > content.len_max {
+            return Err(format!(
+                "{name} has {len} bytes after template expansion: at most {} are allowed",
+                content.len_max
+            ));
+        }
+        Ok(SecretBytes::new(expanded.into_bytes()))
+    }
+
     /// Returns the result of the template functions `secret "TARGET"`, `config "TARGET"` and `env
     /// "NAME"`, or `None` for other functions.
     fn template_lookup(&self, container: &ContainerSpec, kind: &str, name: &str) -> Option<LookupResult> {
@@ -144,10 +161,12 @@ fn text<'a>(bytes: &'a SecretBytes, name: &str) -> Result<&'a str, String> {
     std::str::from_utf8(bytes.expose()).map_err(|_| format!("{name} is not valid UTF-8, which templates require"))
 }
 
+/// Returns the file for the secret or config `name`. A relative target starts at `default_dir`.
 fn payload(default_dir: &str, file: &FileTarget, bytes: SecretBytes, name: &str) -> Result<InMemoryFile, String> {
-    let target = if file.name.starts_with('/') { file.name.clone() } else { format!("{default_dir}/{}", file.name) };
+    let FileTarget { name: path, uid, gid, mode } = file;
+    let target = if path.starts_with('/') { path.clone() } else { format!("{default_dir}/{path}") };
     let number = |text: &str| text.parse().map_err(|_| format!("{name}: {text:?} is not a numeric user or group id"));
-    Ok(InMemoryFile { target, bytes, uid: number(&file.uid)?, gid: number(&file.gid)?, mode: file.mode })
+    Ok(InMemoryFile { target, bytes, uid: number(uid)?, gid: number(gid)?, mode: *mode })
 }
 
 impl AssignmentsAssembler {
@@ -158,39 +177,8 @@ impl AssignmentsAssembler {
         part: Assignments,
         payloads: &SecretAndConfigStore,
     ) -> Result<Option<AssignmentsUpdate>, encoding::DecodeError> {
-        {
-            let mut stored = payloads.lock();
-            for bytes in &part.secrets {
-                let secret: Secret = encoding::decode(bytes)?;
-                let SecretSpec { data: bytes, templating, .. } = secret.spec;
-                let content = SecretOrConfigContent {
-                    bytes,
-                    is_template: templating.is_some(),
-                    is_secret: true,
-                    len_max: SECRET_LEN_MAX,
-                };
-                self.secrets.insert(secret.id);
-                stored.secrets.insert(secret.id, content);
-            }
-            for bytes in &part.configs {
-                let config: Config = encoding::decode(bytes)?;
-                let ConfigSpec { data: bytes, templating, .. } = config.spec;
-                let content = SecretOrConfigContent {
-                    bytes,
-                    is_template: templating.is_some(),
-                    is_secret: false,
-                    len_max: CONFIG_LEN_MAX,
-                };
-                self.configs.insert(config.id);
-                stored.configs.insert(config.id, content);
-            }
-            for id in part.removed_secrets.iter().filter_map(|bytes| SecretId::from_bytes(bytes)) {
-                stored.secrets.remove(&id);
-            }
-            for id in part.removed_configs.iter().filter_map(|bytes| ConfigId::from_bytes(bytes)) {
-                stored.configs.remove(&id);
-            }
-        }
+        self.store_secrets_and_configs(&part, payloads)?;
+
         let update = &mut self.update;
         update.complete |= part.complete;
         for bytes in &part.tasks {
@@ -216,15 +204,55 @@ impl AssignmentsAssembler {
         }
         Ok(Some(update))
     }
+
+    /// Adds and removes the secrets and configs that `part` names. They take effect before the rest of the update.
+    fn store_secrets_and_configs(
+        &mut self,
+        part: &Assignments,
+        payloads: &SecretAndConfigStore,
+    ) -> Result<(), encoding::DecodeError> {
+        let mut stored = payloads.lock();
+        for bytes in &part.secrets {
+            let secret: Secret = encoding::decode(bytes)?;
+            let SecretSpec { data: bytes, templating, .. } = secret.spec;
+            let content = SecretOrConfigContent {
+                bytes,
+                is_template: templating.is_some(),
+                is_secret: true,
+                len_max: SECRET_LEN_MAX,
+            };
+            self.secrets.insert(secret.id);
+            stored.secrets.insert(secret.id, content);
+        }
+        for bytes in &part.configs {
+            let config: Config = encoding::decode(bytes)?;
+            let ConfigSpec { data: bytes, templating, .. } = config.spec;
+            let content = SecretOrConfigContent {
+                bytes,
+                is_template: templating.is_some(),
+                is_secret: false,
+                len_max: CONFIG_LEN_MAX,
+            };
+            self.configs.insert(config.id);
+            stored.configs.insert(config.id, content);
+        }
+        for id in part.removed_secrets.iter().filter_map(|bytes| SecretId::from_bytes(bytes)) {
+            stored.secrets.remove(&id);
+        }
+        for id in part.removed_configs.iter().filter_map(|bytes| ConfigId::from_bytes(bytes)) {
+            stored.configs.remove(&id);
+        }
+        Ok(())
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use skep_model::container::{ConfigReference, SecretReference};
     use skep_model::{NodeId, fixtures};
 
     use super::*;
 
+    /// Returns one message of an update, with the secrets that have these IDs.
     fn message(complete: bool, last: bool, secrets: &[u8]) -> Assignments {
         let secret = |&number: &u8| {
             let spec = SecretSpec { data: SecretBytes::new(vec![number]), ..SecretSpec::default() };
@@ -234,6 +262,7 @@ mod tests {
         Assignments { complete, last, secrets: secrets.iter().map(secret).collect(), ..Assignments::default() }
     }
 
+    /// Returns the IDs of the stored secrets.
     fn stored(payloads: &SecretAndConfigStore) -> Vec<u8> {
         payloads.lock().secrets.keys().map(|id| id.to_bytes()[15]).collect()
     }
@@ -306,6 +335,7 @@ mod tests {
 
     #[test]
     fn template_errors_are_reported_without_secret_content() {
+        // Each row has the content of the secret and of the config, and a part of the error. `hunter` marks secret text.
         for (secret, config, want) in [
             ("hunter2", r#"{{secret "nope"}}"#, "no secret with the target nope"),
             ("hunter2", "{{.Nope}}", "Nope"),

@@ -22,8 +22,11 @@ const CLUSTER_DIR: &str = "cluster-backup";
 
 /// Provides the cluster's state and images for a backup. The daemon implements it.
 pub trait ClusterExporter: Send + Sync + 'static {
-    /// Writes the files of the backup at `time` into the empty directory `dir`. Encrypts the state
-    /// with `key`. Fails unless this node is a manager.
+    /// Writes the files of the backup at `time` into the empty directory `dir`. Encrypts the state with `key`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this node is not a manager, or if the files cannot be written.
     fn export<'a>(
         &'a self,
         dir: &'a Path,

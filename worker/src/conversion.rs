@@ -1,26 +1,37 @@
 //! Converts a task's spec to the configuration of its container.
+//!
+//! Each part of the spec is destructured without `..`, so the compiler points here when a field is added. A field that
+//! the container does not need is bound to `_`, with the reason.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileTypeExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use skep_engine::{
     ContainerConfig, ContainerMount, HealthCheck, HostDevice, InMemoryFile, MountSource, NetworkMode, OWN_ADDRESS,
-    PublishedPort, ResourceLimits, TaskNetwork,
+    PublishedPort, ResourceLimits, TaskNetwork, is_docker_socket,
 };
 use skep_images::store::ImageConfig;
 use skep_log_archive::{Destination, LogKind, LogName, Source};
 use skep_log_drivers::config::LogConfig;
-use skep_model::container::{AppArmorMode, ContainerSpec, DeviceMapping, HealthConfig, Mount, MountKind, SeccompMode};
+use skep_model::container::{
+    AppArmorMode, AppArmorOptions, BindOptions, ContainerSpec, DeviceMapping, DnsConfig, Driver, HealthConfig,
+    ImageOptions, Mount, MountKind, Privileges, SeccompMode, SeccompOptions, SelinuxContext, TmpfsOptions,
+    VolumeOptions,
+};
 use skep_model::expansion::{TemplateContext, TemplateNode};
-use skep_model::task::Slot;
-use skep_model::task::TaskAddress;
+use skep_model::port::PortConfig;
+use skep_model::resources::Resources;
+use skep_model::task::{Limits, NetworkAttachmentConfig, ResourceRequirements, Slot, TaskAddress};
 use skep_model::units::Nanos;
-use skep_model::{NodeId, Owner, Task};
+use skep_model::{NodeId, Owner, Task, TaskSpec};
 
-/// The weight of a preview's task if the processors are busy. Other containers have 1024 by default.
+/// The weight of a preview's task if the CPUs are busy. Other containers have 1024 by default.
 const PREVIEW_CPU_SHARES: u64 = 64;
+/// The weight that a task gets for each CPU that it reserves.
+const SHARES_PER_CPU: i64 = 1024;
+const NANO_CPUS_PER_CPU: i64 = 1_000_000_000;
 
 /// The container label with the id of the task.
 pub const TASK_ID_LABEL: &str = "com.docker.swarm.task.id";
@@ -31,6 +42,9 @@ pub(crate) const SERVICE_ID_LABEL: &str = "com.docker.swarm.service.id";
 pub const SERVICE_NAME_LABEL: &str = "com.docker.swarm.service.name";
 
 /// Returns the configuration of the container of `task` on `node`.
+///
+/// `payloads` are the files of its secrets and configs. `volumes` maps the target of each cluster volume to the
+/// volume's path on the host.
 pub(crate) fn container_config(
     task: &Task,
     node: &TemplateNode,
@@ -39,78 +53,201 @@ pub(crate) fn container_config(
     image: &ImageConfig,
     log: LogConfig,
 ) -> Result<ContainerConfig, String> {
-    let expanded =
-        task.spec.container.expanded(&TemplateContext::new(task, node)).map_err(|error| error.to_string())?;
-    let spec = &expanded;
-    let privileges = spec.privileges.clone().unwrap_or_default();
-    let seccomp = privileges.seccomp.unwrap_or_default();
-    let custom = seccomp.custom()?.map(|profile| skep_engine::seccomp_profile(&profile)).transpose()?;
-    let apparmor = privileges.apparmor.unwrap_or_default();
-    if privileges.selinux.is_some_and(|context| context.has_label()) && skep_engine::has_selinux() {
+    let TaskSpec {
+        container,
+        resources,
+        networks,
+        exclusive,
+        // The caller has turned this into `log`.
+        log_driver: _,
+        // The runner checks this itself, once the container runs.
+        ready: _,
+        // These decide on which node a task runs, and when it is replaced.
+        placement: _,
+        colocated_with: _,
+        files_node: _,
+        restart_policy: _,
+        force_update: _,
+        // Docker's kind of task. Every task of Skep is a container.
+        runtime: _,
+    } = &*task.spec;
+    let container = container.expanded(&TemplateContext::new(task, node)).map_err(|error| error.to_string())?;
+    let mut config = convert_container_spec(container, volumes, image)?;
+
+    // Add what the leader has chosen for this task to what its spec says.
+    config.env.extend(skep_model::generic_resource::variables(&task.assigned));
+    if let Some(host_name) = &task.host_name {
+        config.hostname.clone_from(host_name);
+    }
+    if !task.own_names.is_empty() {
+        config.hosts.push(format!("{OWN_ADDRESS} {}", task.own_names.join(" ")));
+    }
+    add_task_labels(&mut config.labels, task, node.id);
+
+    Ok(ContainerConfig {
+        name: task.name(),
+        cdi_devices: task.devices.clone(),
+        is_confined: task.is_confined,
+        blocks_metadata: task.blocks_metadata,
+        budget: task.budget.as_deref().cloned(),
+        needs_lease: *exclusive,
+        oom_score_adj: crate::memory::oom_score_adj(task),
+        limits: limits(resources, task.budget.is_some()),
+        network: network(task, networks),
+        ports: task.ports.iter().map(port).collect(),
+        payloads,
+        log,
+        ..config
+    })
+}
+
+/// Returns the settings that follow from `spec` alone. Its templates must be expanded.
+fn convert_container_spec(
+    spec: ContainerSpec,
+    volumes: &BTreeMap<String, PathBuf>,
+    image_config: &ImageConfig,
+) -> Result<ContainerConfig, String> {
+    let ContainerSpec {
+        image,
+        labels,
+        command,
+        args,
+        hostname,
+        env,
+        dir,
+        user,
+        groups,
+        privileges,
+        init,
+        tty,
+        open_stdin,
+        read_only,
+        mounts,
+        stop_signal,
+        stop_grace_period,
+        healthcheck,
+        hosts,
+        dns,
+        sysctls,
+        capability_add,
+        capability_drop,
+        ulimits,
+        privileged,
+        devices,
+        // Only needed to pull the image.
+        registry_auth: _,
+        // `SecretAndConfigStore::for_task` turns these into files.
+        secrets: _,
+        configs: _,
+        // `memory::oom_score_adj` reads this, and derives a default from the task's volumes and reservation.
+        oom_score_adj: _,
+        // Only has a meaning on Windows.
+        isolation: _,
+    } = spec;
+    let DnsConfig { nameservers, search, options } = dns.unwrap_or_default();
+    let health = health_check(healthcheck.as_ref(), image_config.healthcheck.as_ref());
+    // `[""]` only removes the image's entrypoint, like `entrypoint: []` in a Compose file.
+    let keeps_image_command = command == [""] && args.is_empty();
+
+    let mut config = ContainerConfig {
+        image,
+        labels,
+        hostname,
+        env,
+        user,
+        groups,
+        init,
+        tty,
+        open_stdin,
+        read_only,
+        stop_signal,
+        hosts,
+        sysctls,
+        ulimits,
+        privileged,
+        entrypoint: command,
+        args: if keeps_image_command { image_config.cmd.clone() } else { args },
+        working_dir: dir,
+        cap_add: capability_add,
+        cap_drop: capability_drop,
+        stop_timeout: stop_grace_period.map(Nanos::duration),
+        health: health.map(|check| HealthCheck { probes_early: true, ..check }),
+        dns: nameservers,
+        dns_search: search,
+        dns_options: options,
+        ..ContainerConfig::default()
+    };
+    set_privileges(&mut config, privileges.unwrap_or_default())?;
+    for mount in mounts {
+        add_mount(&mut config, mount, volumes);
+    }
+    // The other entries are CDI names. The leader has chosen devices for them: see `Task::devices`.
+    let by_path = devices.iter().filter(|device| device.path_on_host.starts_with('/'));
+    config.devices.extend(by_path.map(device));
+    Ok(config)
+}
+
+/// Sets the security options. Fails if the seccomp profile is invalid, or if this node would have to set an SELinux label.
+fn set_privileges(config: &mut ContainerConfig, privileges: Privileges) -> Result<(), String> {
+    let Privileges { no_new_privileges, seccomp, apparmor, selinux } = privileges;
+    config.no_new_privileges = no_new_privileges;
+
+    let seccomp = seccomp.unwrap_or_default();
+    // `custom` decodes the profile.
+    let SeccompOptions { mode, profile: _ } = seccomp;
+    config.seccomp = mode != SeccompMode::Unconfined;
+    if let Some(profile) = seccomp.custom()? {
+        config.seccomp_profile = skep_engine::seccomp_profile(&profile)?;
+    }
+
+    let AppArmorOptions { mode } = apparmor.unwrap_or_default();
+    config.apparmor = match mode {
+        AppArmorMode::Default => String::new(),
+        AppArmorMode::Disabled => "unconfined".into(),
+    };
+
+    let selinux = selinux.unwrap_or_default();
+    // Skep sets no labels, so there is nothing to disable. `has_label` reads the other fields.
+    let SelinuxContext { disable: _, user: _, role: _, r#type: _, level: _ } = selinux;
+    if selinux.has_label() && skep_engine::has_selinux() {
         return Err(
             "cannot set an SELinux label on this node, as SELinux is not supported yet: remove it from the service"
                 .into(),
         );
     }
-    let dns = spec.dns.clone().unwrap_or_default();
+    Ok(())
+}
+
+/// Adds `mount` to the container: as a device if it is a cluster volume with a block device, and otherwise as a mount.
+fn add_mount(config: &mut ContainerConfig, mut mount: Mount, volumes: &BTreeMap<String, PathBuf>) {
     // Debian 13 and Fedora have no /etc/timezone, and Docker leaves a directory in its place.
-    let is_available = |mount: &&Mount| !mount.binds_time_zone() || std::path::Path::new(&mount.source).is_file();
-    let mounts: Vec<Mount> =
-        spec.mounts.iter().filter(is_available).map(|mount| with_host_path(mount, volumes)).collect();
-    let (volumes, mounts) = mounts.iter().partition::<Vec<_>, _>(|mount| is_block_device(mount));
-    let devices = spec.devices.iter().filter(|device| device.path_on_host.starts_with('/'));
-    Ok(ContainerConfig {
-        name: task.name(),
-        image: spec.image.clone(),
-        image_id: String::new(),
-        entrypoint: spec.command.clone(),
-        // `[""]` only removes the image's entrypoint, like `entrypoint: []` in a Compose file.
-        args: if spec.command == [""] && spec.args.is_empty() { image.cmd.clone() } else { spec.args.clone() },
-        env: [spec.env.clone(), skep_model::generic_resource::variables(&task.assigned)].concat(),
-        working_dir: spec.dir.clone(),
-        user: spec.user.clone(),
-        groups: spec.groups.clone(),
-        hostname: task.host_name.clone().unwrap_or_else(|| spec.hostname.clone()),
-        labels: labels(task, node.id),
-        mounts: mounts.into_iter().map(container_mount).collect(),
-        devices: volumes.into_iter().map(volume_device).chain(devices.map(device)).collect(),
-        cdi_devices: task.devices.clone(),
-        privileged: spec.privileged,
-        is_confined: task.is_confined,
-        blocks_metadata: task.blocks_metadata,
-        budget: task.budget.as_deref().cloned(),
-        needs_lease: task.spec.exclusive,
-        payloads,
-        init: spec.init,
-        read_only: spec.read_only,
-        no_new_privileges: privileges.no_new_privileges,
-        seccomp: seccomp.mode != SeccompMode::Unconfined,
-        seccomp_profile: custom.unwrap_or_default(),
-        apparmor: match apparmor.mode {
-            AppArmorMode::Default => String::new(),
-            AppArmorMode::Disabled => "unconfined".into(),
-        },
-        cap_add: spec.capability_add.clone(),
-        cap_drop: spec.capability_drop.clone(),
-        sysctls: spec.sysctls.clone(),
-        ulimits: spec.ulimits.clone(),
-        oom_score_adj: crate::memory::oom_score_adj(task),
-        limits: limits(task),
-        stop_signal: spec.stop_signal.clone(),
-        stop_timeout: spec.stop_grace_period.map(Nanos::duration),
-        health: health_check(spec.healthcheck.as_ref(), image.healthcheck.as_ref())
-            .map(|check| HealthCheck { probes_early: true, ..check }),
-        hosts: hosts(spec, task),
-        dns: dns.nameservers,
-        dns_search: dns.search,
-        dns_options: dns.options,
-        network: network(task),
-        ports: task.ports.iter().map(port).collect(),
-        log,
-        tty: spec.tty,
-        open_stdin: spec.open_stdin,
-        ..ContainerConfig::default()
-    })
+    if mount.binds_time_zone() && !Path::new(&mount.source).is_file() {
+        return;
+    }
+    if mount.kind == MountKind::Cluster
+        && let Some(path) = volumes.get(&mount.target)
+    {
+        mount.source = path.display().to_string();
+    }
+    if is_block_device(&mount) {
+        config.devices.push(volume_device(&mount));
+    } else {
+        config.mounts.push(container_mount(&mount));
+    }
+}
+
+/// Creates the missing source of a bind mount as a directory, if the mount asks for that (`bind-create-src`).
+pub(crate) fn ensure_bind_source(mount: &Mount) -> Result<(), String> {
+    let is_requested = mount.bind_options.as_ref().is_some_and(|options| options.create_mountpoint);
+    if mount.kind != MountKind::Bind || !is_requested {
+        return Ok(());
+    }
+    // The engine replaces a missing socket of Docker with its own.
+    if Path::new(&mount.source).exists() || is_docker_socket(&mount.source) {
+        return Ok(());
+    }
+    std::fs::create_dir_all(&mount.source)
+        .map_err(|error| format!("cannot create bind source path {}: {error}", mount.source))
 }
 
 /// Returns the log in the archive `dir` that keeps the output of a task.
@@ -138,8 +275,8 @@ pub(crate) fn log_destination(task: &Task, config: &ContainerConfig, dir: PathBu
     })
 }
 
-/// Fails if a confined container would get a device or a directory of the host through a volume. A
-/// volume that exists keeps its own options, which the leader may not know.
+/// Fails if a confined container would get a device or a directory of the host through a volume. The leader cannot
+/// check this alone: an existing volume keeps the options that it was created with, whatever the spec says.
 pub(crate) fn check_volumes(config: &ContainerConfig, has_device: impl Fn(&str) -> bool) -> Result<(), String> {
     for mount in &config.mounts {
         if let MountSource::Volume { name, .. } = &mount.source
@@ -154,38 +291,51 @@ pub(crate) fn check_volumes(config: &ContainerConfig, has_device: impl Fn(&str) 
     Ok(())
 }
 
-/// Returns additional lines for `/etc/hosts`: the `--host` entries, and the task's own DNS names.
-fn hosts(spec: &ContainerSpec, task: &Task) -> Vec<String> {
-    let own = (!task.own_names.is_empty()).then(|| format!("{OWN_ADDRESS} {}", task.own_names.join(" ")));
-    spec.hosts.iter().cloned().chain(own).collect()
-}
-
-fn network(task: &Task) -> NetworkMode {
-    let named = |name: &str| task.spec.networks.iter().any(|wanted| wanted.target == name);
+/// Returns how the container is connected. `requested` are the networks in the task's spec.
+fn network(task: &Task, requested: &[NetworkAttachmentConfig]) -> NetworkMode {
+    // The leader has allocated an address in each overlay network.
     if !task.networks.is_empty() {
-        let joined = |attachment: &TaskAddress| TaskNetwork {
-            id: attachment.network.to_string(),
-            address: attachment.address,
-            is_ingress: !task.named_networks().any(|network| network == attachment.network),
+        let joined = |&TaskAddress { network, address }: &TaskAddress| TaskNetwork {
+            id: network.to_string(),
+            address,
+            is_ingress: !task.named_networks().any(|named| named == network),
         };
-        NetworkMode::Joined(task.networks.iter().map(joined).collect())
-    } else if named("host") {
+        return NetworkMode::Joined(task.networks.iter().map(joined).collect());
+    }
+
+    // Only the leader needs the other fields: it announces the aliases, and finds a fixed address in the options.
+    let is_requested = |name: &str| {
+        requested.iter().any(|NetworkAttachmentConfig { target, aliases: _, driver_opts: _ }| target == name)
+    };
+    if is_requested("host") {
         NetworkMode::Host
-    } else if named("none") {
+    } else if is_requested("none") {
         NetworkMode::None
     } else {
         NetworkMode::Bridge
     }
 }
 
-fn port(port: &skep_model::port::PortConfig) -> PublishedPort {
+/// Converts a host-mode port.
+fn port(port: &PortConfig) -> PublishedPort {
+    let PortConfig {
+        protocol,
+        target_port,
+        published_port,
+        host_ip,
+        allow,
+        // Only for people.
+        name: _,
+        // `Task::ports` only has host-mode ports.
+        publish_mode: _,
+    } = port;
     PublishedPort {
-        protocol: port.protocol,
-        container_port: port.target_port,
-        host_ip: port.host_ip.map(Into::into),
-        host_port: port.published_port,
+        protocol: *protocol,
+        container_port: *target_port,
+        host_ip: host_ip.map(Into::into),
+        host_port: *published_port,
         host_port_last: 0,
-        allowed_clients: port.allow.iter().map(|range| range.subnet()).collect(),
+        allowed_clients: allow.iter().map(|range| range.subnet()).collect(),
     }
 }
 
@@ -197,8 +347,8 @@ pub(crate) fn application_id(task: &Task) -> Option<String> {
     }
 }
 
-fn labels(task: &Task, node: NodeId) -> BTreeMap<String, String> {
-    let mut labels = task.spec.container.labels.clone();
+/// Adds the labels that identify the task. They replace labels of the same name, so that a spec cannot forge them.
+fn add_task_labels(labels: &mut BTreeMap<String, String>, task: &Task, node: NodeId) {
     match application_id(task) {
         Some(id) => labels.insert(APPLICATION_ID_LABEL.to_owned(), id),
         None => labels.remove(APPLICATION_ID_LABEL),
@@ -213,15 +363,6 @@ fn labels(task: &Task, node: NodeId) -> BTreeMap<String, String> {
     ] {
         labels.insert(key.to_owned(), value);
     }
-    labels
-}
-
-/// Returns a copy of `mount`. For a cluster volume, replaces the source with the volume's path on
-/// the host.
-fn with_host_path(mount: &Mount, volumes: &BTreeMap<String, PathBuf>) -> Mount {
-    let source = volumes.get(&mount.target).filter(|_| mount.kind == MountKind::Cluster);
-    let source = source.map_or_else(|| mount.source.clone(), |path| path.display().to_string());
-    Mount { source, ..mount.clone() }
 }
 
 /// Returns whether the mount is a cluster volume that is a block device.
@@ -231,11 +372,12 @@ fn is_block_device(mount: &Mount) -> bool {
 }
 
 fn device(device: &DeviceMapping) -> HostDevice {
+    let DeviceMapping { path_on_host, path_in_container, cgroup_permissions } = device;
     let or_default = |text: &str, default: &str| if text.is_empty() { default.to_owned() } else { text.to_owned() };
     HostDevice {
-        host_path: device.path_on_host.clone(),
-        path: or_default(&device.path_in_container, &device.path_on_host),
-        access: or_default(&device.cgroup_permissions, "rwm"),
+        host_path: path_on_host.clone(),
+        path: or_default(path_in_container, path_on_host),
+        access: or_default(cgroup_permissions, "rwm"),
     }
 }
 
@@ -247,62 +389,75 @@ fn volume_device(mount: &Mount) -> HostDevice {
 /// Converts a mount for the engine. The source of a cluster volume must be its path on the host.
 #[must_use]
 pub fn container_mount(mount: &Mount) -> ContainerMount {
-    let source = match mount.kind {
+    let Mount {
+        kind,
+        source,
+        target,
+        read_only,
+        bind_options,
+        volume_options,
+        tmpfs_options,
+        image_options,
+        // Only has a meaning in Docker Desktop.
+        consistency: _,
+    } = mount.clone();
+    let source = match kind {
         MountKind::Bind | MountKind::Cluster => {
-            let options = mount.bind_options.clone().unwrap_or_default();
-            MountSource::Bind {
-                path: mount.source.clone(),
-                propagation: options.propagation,
-                non_recursive: options.non_recursive,
-                writable_submounts: options.read_only_non_recursive,
-            }
+            // The engine never creates the source. For a task, `ensure_bind_source` does.
+            let BindOptions { propagation, non_recursive, read_only_non_recursive, create_mountpoint: _ } =
+                bind_options.unwrap_or_default();
+            MountSource::Bind { path: source, propagation, non_recursive, writable_submounts: read_only_non_recursive }
         }
         MountKind::Volume => {
-            let options = mount.volume_options.clone().unwrap_or_default();
-            MountSource::Volume {
-                name: mount.source.clone(),
-                labels: options.labels,
-                options: options.driver_config.map(|driver| driver.options).unwrap_or_default(),
-                no_copy: options.no_copy,
-                is_anonymous: false,
-                subpath: options.subpath,
-            }
+            let VolumeOptions { no_copy, labels, subpath, driver_config } = volume_options.unwrap_or_default();
+            // `Mount::check_volume_driver` has refused all drivers but `local`.
+            let Driver { name: _, options } = driver_config.unwrap_or_default();
+            MountSource::Volume { name: source, labels, options, no_copy, is_anonymous: false, subpath }
         }
-        MountKind::Image => MountSource::Image {
-            image: mount.source.clone(),
-            image_id: String::new(),
-            layers: Vec::new(),
-            subpath: mount.image_options.clone().unwrap_or_default().subpath,
-        },
+        MountKind::Image => {
+            let ImageOptions { subpath } = image_options.unwrap_or_default();
+            // The engine looks up the ID and the layers.
+            MountSource::Image { image: source, image_id: String::new(), layers: Vec::new(), subpath }
+        }
         MountKind::Tmpfs => {
-            let options = mount.tmpfs_options.clone().unwrap_or_default();
-            let size_bytes = (!options.size_bytes.is_zero()).then_some(options.size_bytes.0);
-            MountSource::Tmpfs { size_bytes, mode: options.mode, options: Vec::new() }
+            let TmpfsOptions { size_bytes, mode } = tmpfs_options.unwrap_or_default();
+            let size_bytes = (!size_bytes.is_zero()).then_some(size_bytes.0);
+            MountSource::Tmpfs { size_bytes, mode, options: Vec::new() }
         }
     };
-    ContainerMount { source, target: mount.target.clone(), read_only: mount.read_only }
+    ContainerMount { source, target, read_only }
 }
 
-fn limits(task: &Task) -> ResourceLimits {
-    let resources = &task.spec.resources;
-    let limits = resources.limits.clone().unwrap_or_default();
-    let reserved = resources.reserved();
+/// Converts the limits and reservations to the settings of the container's cgroup.
+fn limits(resources: &ResourceRequirements, is_preview: bool) -> ResourceLimits {
+    let ResourceRequirements { limits, reservations, swap_bytes, memory_swappiness } = resources.clone();
+    let Limits { nano_cpus, memory_bytes, pids } = limits.unwrap_or_default();
+    // The container learns its generic resources from variables: see `Task::assigned`.
+    let Resources { nano_cpus: reserved_cpus, memory_bytes: reserved_memory, generic: _ } =
+        reservations.unwrap_or_default();
+
+    let cpu_shares = if is_preview {
+        PREVIEW_CPU_SHARES
+    } else {
+        u64::try_from(reserved_cpus.0 * SHARES_PER_CPU / NANO_CPUS_PER_CPU).unwrap_or(0)
+    };
+    let memory_swap_bytes = match swap_bytes {
+        // The spec limits swap alone, but the engine's limit is for memory plus swap.
+        Some(bytes @ 0..) => memory_bytes.0.saturating_add(bytes),
+        // -1 means "unlimited" to both.
+        Some(unlimited) => unlimited,
+        // The engine's default is as much swap as memory.
+        None => 0,
+    };
     ResourceLimits {
-        nano_cpus: limits.nano_cpus.0,
-        cpu_shares: if task.budget.is_some() {
-            PREVIEW_CPU_SHARES
-        } else {
-            u64::try_from(reserved.nano_cpus.0 * 1024 / 1_000_000_000).unwrap_or(0)
-        },
-        memory_bytes: limits.memory_bytes.0,
-        memory_reservation_bytes: reserved.memory_bytes.0,
-        // The service spec limits swap alone, but the engine's limit is for memory plus swap.
-        memory_swap_bytes: match resources.swap_bytes {
-            Some(bytes) if bytes >= 0 => limits.memory_bytes.0.saturating_add(bytes),
-            configured => configured.unwrap_or(0),
-        },
-        memory_swappiness: resources.memory_swappiness.and_then(|value| u64::try_from(value).ok()),
-        pids: if limits.pids == 0 { crate::host_state::default_process_limit() } else { limits.pids },
+        nano_cpus: nano_cpus.0,
+        cpu_shares,
+        memory_bytes: memory_bytes.0,
+        memory_reservation_bytes: reserved_memory.0,
+        memory_swap_bytes,
+        // -1 keeps the setting of the host, as `None` does.
+        memory_swappiness: memory_swappiness.and_then(|value| u64::try_from(value).ok()),
+        pids: if pids == 0 { crate::host_state::default_process_limit() } else { pids },
         ..ResourceLimits::default()
     }
 }
@@ -311,30 +466,33 @@ fn limits(task: &Task) -> ResourceLimits {
 /// the image. Returns `None` if there is no health check or it is disabled.
 #[must_use]
 pub fn health_check(service: Option<&HealthConfig>, image: Option<&HealthConfig>) -> Option<HealthCheck> {
-    let own = service.cloned().unwrap_or_default();
+    let HealthConfig { test, interval, timeout, retries, start_period, start_interval } =
+        service.cloned().unwrap_or_default();
     let image = image.cloned().unwrap_or_default();
-    let test = if own.test.is_empty() { image.test } else { own.test };
-    let command = match test.split_first() {
-        None => return None,
-        Some((kind, _)) if kind == "NONE" => return None,
-        Some((kind, rest)) if kind == "CMD" => rest.to_vec(),
-        Some((kind, rest)) if kind == "CMD-SHELL" => {
-            ["/bin/sh", "-c"].into_iter().map(str::to_owned).chain(rest.iter().cloned()).collect()
-        }
-        Some(_) => test,
+
+    let test = if test.is_empty() { image.test } else { test };
+    let (kind, arguments) = test.split_first()?;
+    let command = match kind.as_str() {
+        "NONE" => return None,
+        "CMD" => arguments.to_vec(),
+        "CMD-SHELL" => [&["/bin/sh".to_owned(), "-c".to_owned()], arguments].concat(),
+        // Without a keyword, the whole list is the command.
+        _ => test,
     };
-    let time = |own: Nanos, image: Nanos, default: u64| {
-        let set = if own.is_zero() { image } else { own };
-        if set.is_zero() { Duration::from_secs(default) } else { set.duration() }
+
+    // Zero means "not set". The defaults are Docker's.
+    let duration = |of_service: Nanos, of_image: Nanos, default_secs: u64| {
+        let set = if of_service.is_zero() { of_image } else { of_service };
+        if set.is_zero() { Duration::from_secs(default_secs) } else { set.duration() }
     };
-    let retries = if own.retries == 0 { image.retries } else { own.retries };
+    let retries = if retries == 0 { image.retries } else { retries };
     Some(HealthCheck {
         command,
-        interval: time(own.interval, image.interval, 30),
-        timeout: time(own.timeout, image.timeout, 30),
+        interval: duration(interval, image.interval, 30),
+        timeout: duration(timeout, image.timeout, 30),
         retries: u32::try_from(retries).ok().filter(|&retries| retries > 0).unwrap_or(3),
-        start_period: time(own.start_period, image.start_period, 0),
-        start_interval: time(own.start_interval, image.start_interval, 5),
+        start_period: duration(start_period, image.start_period, 0),
+        start_interval: duration(start_interval, image.start_interval, 5),
         probes_early: false,
     })
 }
@@ -343,17 +501,15 @@ pub fn health_check(service: Option<&HealthConfig>, image: Option<&HealthConfig>
 mod tests {
     use std::sync::Arc;
 
-    use skep_model::container::{AppArmorOptions, Privileges, SeccompOptions};
-    use skep_model::task::{Limits, NetworkAttachmentConfig};
     use skep_model::units::ByteSize;
-    use skep_model::{TaskId, TaskSpec, fixtures};
+    use skep_model::{TaskId, fixtures};
 
     use super::*;
 
     #[test]
     fn service_health_check_overrides_that_of_the_image() {
         let config = |test: &[&str], interval: i64| HealthConfig {
-            test: test.iter().map(|&t| t.into()).collect(),
+            test: strings(test),
             interval: Nanos::from_secs(interval),
             ..HealthConfig::default()
         };
@@ -379,7 +535,7 @@ mod tests {
 
     #[test]
     fn host_mode_port_is_published_only_on_its_host_ip() {
-        let config = skep_model::port::PortConfig { host_ip: Some([127, 0, 0, 1].into()), ..Default::default() };
+        let config = PortConfig { host_ip: Some([127, 0, 0, 1].into()), ..Default::default() };
         assert_eq!(port(&config).host_ip, Some([127, 0, 0, 1].into()));
     }
 
@@ -408,6 +564,7 @@ mod tests {
 
     #[test]
     fn empty_entrypoint_keeps_the_command_of_the_image() {
+        // Each row has the spec's entrypoint and arguments, and the arguments of the container.
         for (command, args, want) in
             [(&[""][..], &[][..], &["of-image"][..]), (&[""], &["own"], &["own"]), (&["sh"], &[], &[])]
         {
@@ -463,6 +620,7 @@ mod tests {
 
     #[test]
     fn swap_limit_of_the_container_includes_its_memory() {
+        // The memory limit is 100 bytes. In the result, 0 stands for the default, and -1 for no limit.
         for (swap_bytes, want) in
             [(None, 0), (Some(-1), -1), (Some(0), 100), (Some(20), 120), (Some(i64::MAX), i64::MAX)]
         {
@@ -493,15 +651,40 @@ mod tests {
     }
 
     #[test]
-    fn devices_keep_their_path_by_default_and_cdi_names_are_no_paths() {
+    fn missing_bind_source_is_only_created_on_request() {
+        let dir = tempfile::tempdir().unwrap();
+        let source = dir.path().join("missing/data");
+        let mount = |create_mountpoint| Mount {
+            kind: MountKind::Bind,
+            source: source.display().to_string(),
+            bind_options: Some(BindOptions { create_mountpoint, ..BindOptions::default() }),
+            ..Mount::default()
+        };
+        ensure_bind_source(&mount(false)).unwrap();
+        assert!(!source.exists());
+        ensure_bind_source(&mount(true)).unwrap();
+        assert!(source.is_dir());
+    }
+
+    #[test]
+    fn device_keeps_its_path_by_default() {
         let mapping = |path: &str| DeviceMapping { path_on_host: path.into(), ..DeviceMapping::default() };
-        let config = convert(|spec| spec.container.devices = vec![mapping("/dev/fuse"), mapping("example.com/gpu=0")]);
+        let config = convert(|spec| spec.container.devices = vec![mapping("/dev/fuse")]);
         assert_eq!(
             config.devices,
             [HostDevice { host_path: "/dev/fuse".into(), path: "/dev/fuse".into(), access: "rwm".into() }]
         );
-        let task = Task { devices: vec!["example.com/gpu=1".into()], ..fixtures::task(1, 1, 1) };
-        assert_eq!(convert_task(&task).cdi_devices, ["example.com/gpu=1"], "the leader chooses the device");
+    }
+
+    #[test]
+    fn container_gets_the_cdi_device_that_the_leader_has_chosen() {
+        let mut task = Task { devices: vec!["example.com/gpu=1".into()], ..fixtures::task(1, 1, 1) };
+        let requested = DeviceMapping { path_on_host: "example.com/gpu=0".into(), ..DeviceMapping::default() };
+        Arc::make_mut(&mut task.spec).container.devices = vec![requested];
+
+        let config = convert_task(&task);
+        assert_eq!(config.cdi_devices, ["example.com/gpu=1"]);
+        assert_eq!(config.devices, [], "a CDI name is not the path of a device");
     }
 
     #[test]

@@ -58,6 +58,7 @@ impl ImageAccess {
         Self { registry_auth: SecretBytes::default(), login: None, recipient: Recipient::Application, rules }
     }
 
+    /// Returns the access with which `task` pulls `image`: its own image, or one that it mounts.
     pub(crate) fn of_task(task: &Task, image: &str) -> Self {
         let recipient = match task.owner {
             Owner::Cluster => Recipient::Host,
@@ -103,6 +104,7 @@ impl ImagePuller {
 
     /// Pulls the images that a task mounts, unless they are stored for any platform.
     pub(crate) async fn get_mounted(&self, engine: &Arc<Engine>, task: &Task) -> Result<(), String> {
+        // The first image is that of the container.
         for name in task.spec.images().skip(1) {
             self.get_for_any_platform(engine, name, &ImageAccess::of_task(task, name)).await?;
         }
@@ -122,6 +124,7 @@ impl ImagePuller {
         self.join(engine, name, access).await.map(drop)
     }
 
+    /// Returns the pull of an image. Starts it, unless a task with the same access is already waiting for one.
     fn join(&self, engine: &Arc<Engine>, name: &str, access: &ImageAccess) -> Shared<PullFuture> {
         let mut pulls = self.pulls.lock().expect("no thread panics while holding the lock");
         pulls.retain(|in_progress| in_progress.pull.upgrade().is_some());
@@ -155,17 +158,20 @@ async fn pull(
     let credentials = Credentials::from_header(registry_auth.expose()).map_err(|error| error.to_string())?;
     let own = RegistryAccess { credentials, rules };
     let access = || engine.images().choose_access(&name, own.clone(), login.as_ref());
-    let mut reason = String::new();
+
+    // Ask other nodes only for an image with a digest. For a tag, they might have an outdated image.
+    let mut peer_error = None;
     if name.contains('@') {
         let peers = peers.find(&name).await;
         let (progress, watched) = watch::channel((0, u64::MAX));
         let on_progress = |received, total| progress.send_modify(|now| *now = (received, total));
+        // Only give up on slow nodes if the registry has the image. An image that the cluster has built is in none.
         let has_better_source = async {
             wait_until_slow(watched).await;
             engine.images().resolve_in_registry(&name, &access().await).await.is_ok()
         };
         let from_peers = PeerPull { image: &name, peers: &peers, on_progress: &on_progress, recipient };
-        reason = tokio::select! {
+        let reason = tokio::select! {
             pulled = engine.images().pull_from_peers(from_peers) => {
                 match pulled {
                     Ok(image) => return Ok(Arc::new(image.config)),
@@ -175,13 +181,17 @@ async fn pull(
             true = has_better_source => "other nodes send the image too slowly".to_owned(),
         };
         tracing::debug!(reason, "cannot get an image from other nodes: pulling it from its registry");
+        peer_error = Some(reason);
     }
+
     // Nothing reads the progress of this pull, so its progress messages are discarded.
     let (progress, _) = mpsc::channel(1);
     match engine.images().pull(recipient, &name, None, &access().await, &progress).await {
         Ok(image) => Ok(Arc::new(image.config)),
-        Err(error) if reason.is_empty() => Err(with_causes(&error)),
-        Err(error) => Err(format!("{}; {reason}", with_causes(&error))),
+        Err(error) => Err(match peer_error {
+            Some(reason) => format!("{}; {reason}", with_causes(&error)),
+            None => with_causes(&error),
+        }),
     }
 }
 
@@ -204,11 +214,11 @@ fn is_slow(received: u64, total: u64, elapsed: Duration) -> bool {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     #[test]
     fn credentials_are_only_sent_to_the_registry_of_the_container() {
+        // Each row has the image of the container, an image that it mounts, and whether that gets the credentials.
         for (own, mounted, want) in [
             ("corp.test/app", "corp.test/team/models:2", true),
             ("corp.test/app", "corp.test:5000/models", false),

@@ -1,8 +1,5 @@
-//! A worker of a swarm: runs the tasks that managers assign to this node, and reports their state.
-//!
-//! The agent keeps one session with the leader. Each task has its own runner, which performs one
-//! step at a time. The pure function [`step::next_step`] chooses the steps. Tasks keep running if
-//! the session is lost.
+#![doc = include_str!("../README.md")]
+#![warn(clippy::missing_errors_doc)]
 
 mod agent;
 mod assignments;

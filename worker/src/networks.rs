@@ -38,7 +38,7 @@ impl NetworkUpdateAssembler {
     }
 }
 
-/// Gives the engine access to the swarm's overlay networks.
+/// Gives the engine access to the cluster's overlay networks.
 #[derive(Debug)]
 pub struct SwarmNetworks {
     pub overlay: Arc<Overlay>,
@@ -138,9 +138,11 @@ impl SwarmNetworks {
     }
 }
 
+/// Converts the engine's settings for a container to those of the overlay.
 fn convert(joining: ConnectParams) -> skep_overlay_net::ContainerNetworkConfig {
-    let place = |at: &Endpoint| {
-        Some(NetworkAddress { network: at.network.parse::<NetworkId>().ok()?, address: at.address?, link: at.link })
+    let address = |endpoint: &Endpoint| {
+        let network: NetworkId = endpoint.network.parse().ok()?;
+        Some(NetworkAddress { network, address: endpoint.address?, link: endpoint.link })
     };
     let port = |port: &PublishedPort| HostPublishedPort {
         protocol: port.protocol,
@@ -150,7 +152,7 @@ fn convert(joining: ConnectParams) -> skep_overlay_net::ContainerNetworkConfig {
     };
     skep_overlay_net::ContainerNetworkConfig {
         netns: joining.netns,
-        addresses: joining.endpoints.iter().filter_map(place).collect(),
+        addresses: joining.endpoints.iter().filter_map(address).collect(),
         ports: joining.ports.iter().map(port).collect(),
         resolvers: joining.resolvers.iter().filter_map(|text| text.parse().ok()).collect(),
         is_default_route: joining.is_default_route,

@@ -294,6 +294,10 @@ impl ProxySupervisor {
 }
 
 /// Stops the proxy whose files are in `run_dir`, and deletes them. Does nothing if there is none.
+///
+/// # Errors
+///
+/// Fails if the proxy's network namespace cannot be unmounted, or `run_dir` cannot be deleted.
 pub async fn remove_proxy(run_dir: &Path) -> io::Result<()> {
     if !run_dir.exists() {
         return Ok(());

@@ -29,7 +29,9 @@ struct SharedReporterState {
 
 #[derive(Default)]
 struct StatusQueue {
+    /// The last status of each task, for the next session.
     newest: BTreeMap<TaskId, TaskStatus>,
+    /// The statuses that the current session has not sent yet.
     unsent: BTreeMap<TaskId, TaskStatus>,
 }
 
@@ -38,6 +40,7 @@ impl TaskStatusReporter {
         self.0.queue.lock().expect("no thread panics while holding the lock")
     }
 
+    /// Queues the status of a task. Replaces an earlier status that has not been sent yet.
     pub fn report(&self, id: TaskId, status: TaskStatus) {
         let mut queue = self.lock();
         queue.newest.insert(id, status.clone());
@@ -57,6 +60,7 @@ impl TaskStatusReporter {
         self.0.updates.notify_one();
     }
 
+    /// Deletes the status of a task that is no longer assigned to this node.
     pub fn forget(&self, id: TaskId) {
         let mut queue = self.lock();
         queue.newest.remove(&id);
@@ -75,20 +79,24 @@ impl TaskStatusReporter {
     /// Waits until there are statuses to send.
     pub async fn next_batch(&self) -> StatusBatch {
         loop {
-            {
-                let mut queue = self.lock();
-                let ids: Vec<TaskId> = queue.unsent.keys().take(BATCH_MAX).copied().collect();
-                if !ids.is_empty() {
-                    let update = |id: &TaskId, status: &TaskStatus| TaskStatusUpdate {
-                        task_id: id.to_bytes().to_vec(),
-                        status: encoding::encode(status),
-                    };
-                    let updates = ids.iter().filter_map(|id| queue.unsent.remove(id).map(|s| update(id, &s)));
-                    return StatusBatch { updates: updates.collect() };
-                }
+            let updates = self.take_unsent();
+            if !updates.is_empty() {
+                return StatusBatch { updates };
             }
             self.0.updates.notified().await;
         }
+    }
+
+    /// Removes up to [`BATCH_MAX`] statuses from the queue, and encodes them.
+    fn take_unsent(&self) -> Vec<TaskStatusUpdate> {
+        let mut queue = self.lock();
+        let mut updates = Vec::new();
+        while updates.len() < BATCH_MAX
+            && let Some((id, status)) = queue.unsent.pop_first()
+        {
+            updates.push(TaskStatusUpdate { task_id: id.to_bytes().to_vec(), status: encoding::encode(&status) });
+        }
+        updates
     }
 }
 

@@ -1,16 +1,20 @@
 //! Runs one task: performs a step, reports the new state, and continues with the next step.
+//!
+//! [`next_step`] chooses the step. A task that works goes through [`TaskRunner::prepare`], [`TaskRunner::start`],
+//! [`TaskRunner::watch`] and [`TaskRunner::stop`].
 
-use std::collections::{BTreeMap, BTreeSet};
+mod ports;
+
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use skep_engine::{ContainerState, Engine, EngineError, Excess, ExitCause, HealthStatus, NetworkMode};
+use skep_engine::{ContainerState, Engine, EngineError, Excess, ExitCause, HealthStatus, NetworkMode, RemoveOptions};
 use skep_images::store::ImageConfig;
-use skep_model::container::{ContainerSpec, Mount, MountKind};
+use skep_model::container::{ContainerSpec, Driver, Mount, MountKind};
 use skep_model::expansion::{TemplateContext, TemplateNode};
-use skep_model::port::{EPHEMERAL_PORT_MIN, PortConfig, Protocol};
+use skep_model::port::{EPHEMERAL_PORT_MIN, PortConfig};
 use skep_model::route::DRAIN_TIMEOUT_DEFAULT;
-use skep_model::target::Frontend;
 use skep_model::task::{ContainerStatus, Eviction, FailureKind, Interruption, PortStatus, StartSign};
 use skep_model::units::Nanos;
 use skep_model::{NodeId, Task, TaskState, TaskStatus, Timestamp, with_causes};
@@ -18,19 +22,18 @@ use skep_overlay_net::Overlay;
 use tokio::sync::{OwnedMutexGuard, watch};
 
 use crate::assignments::SecretAndConfigStore;
-use crate::conversion::{check_volumes, container_config, log_destination};
+use crate::conversion::{check_volumes, container_config, ensure_bind_source, log_destination};
 use crate::copies::CopyKeeper;
 use crate::exits::TaskExits;
 use crate::images::{ImageAccess, ImagePuller};
 use crate::leases::Leases;
-use crate::listening::Listeners;
 use crate::reporter::TaskStatusReporter;
 use crate::restarts::{LeaderContact, Restarts, must_not_run_twice};
 use crate::shutdown::{self, ShutdownNotice};
 use crate::step::{TaskStep, next_step};
 use crate::stopping::StoppingContainers;
 use crate::volumes::ClusterVolumeMounter;
-use crate::{draining, listening, network_provider, preflight, readiness};
+use crate::{draining, network_provider, preflight, readiness};
 
 /// Maximum length of a task's error message in bytes. The limit is needed because the message may
 /// include text of any length from an image or a container.
@@ -39,24 +42,18 @@ const ERROR_LEN_MAX: usize = 4096;
 const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a task may take to listen on its ports before it counts as running anyway.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same for a task that replaces one that is known to listen.
+/// The same limit for a task whose predecessor is known to listen.
 const REPLACEMENT_LISTEN_TIMEOUT: Duration = Duration::from_secs(60);
-/// The shortest and the longest delay between two checks for the ports on which a running task listens.
-const PORT_CHECK_DELAYS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
-/// How long the ports are checked at least, and how long for a task that has not opened its usual ones.
-const PORT_CHECK_PERIODS: (Duration, Duration) = (Duration::from_secs(300), Duration::from_secs(24 * 3600));
-/// How long to wait for the remaining ports of a starting task once the task listens on one port.
-const OTHER_PORTS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time after which a task that does not listen on its ports yet is reported as started.
+/// Time after which the runner tells the leader that it is waiting for the task's ports.
 const LISTEN_REPORT_DELAY: Duration = Duration::from_secs(2);
-const LISTEN_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The message of a task that stopped itself. Such a task is replaced regardless of its restart
-/// policy, and does not count as a failure.
+/// The messages of a task that its node has stopped without an order. The leader replaces such a task regardless of its
+/// restart policy, and does not count it as a failure.
 const NETWORK_LOST: &str = "shutdown, because the task whose network it used has stopped";
 const LEASE_ENDED: &str = "shutdown, because no leader has renewed its lease";
 
-/// The driver of one swarm task: prepares, starts, watches and stops the task's container.
+/// The driver of one task: prepares, starts, watches and stops the task's container.
 pub(crate) struct TaskRunner {
+    /// The task as it was first assigned. Only its status changes: the runner keeps its last report there.
     pub(crate) task: Task,
     pub(crate) node: NodeId,
     pub(crate) engine: Arc<Engine>,
@@ -72,6 +69,7 @@ pub(crate) struct TaskRunner {
     pub(crate) restarts: Restarts,
     pub(crate) exits: TaskExits,
     pub(crate) shutdown: ShutdownNotice,
+    /// The latest desired state. The agent closes the channel when it stops.
     pub(crate) desired: watch::Receiver<TaskState>,
     /// The latest [`Task::drain_timeout`].
     pub(crate) drain_timeout: watch::Receiver<Option<Nanos>>,
@@ -110,6 +108,7 @@ impl TaskRunner {
         let engine = self.engine.clone();
         let task = self.task.id;
         let name = self.name();
+        // An exclusive task must renew its lease during all of its steps.
         tokio::select! {
             () = leases.keep(&engine, task, &name), if self.task.spec.exclusive => {}
             () = self.run_steps() => {}
@@ -127,9 +126,10 @@ impl TaskRunner {
             let desired = *self.desired.borrow_and_update();
             let observed = self.task.status.state;
             let Some(step) = next_step(observed, desired) else {
-                // Keep users from starting the container next to the task's replacement. A task
-                // that was rejected has no container.
-                return drop(self.engine.containers().retire(&self.name()).await);
+                // The task has ended. Retire its container, so that no user starts it next to the task's
+                // replacement. Ignore errors: a rejected task has no container.
+                drop(self.engine.containers().retire(&self.name()).await);
+                return;
             };
             tracing::debug!(task = %self.task.id, ?observed, ?desired, ?step, "running the next step of a task");
             match step {
@@ -147,8 +147,20 @@ impl TaskRunner {
         }
     }
 
+    /// Returns the name of the task's container.
     fn name(&self) -> String {
         self.task.name()
+    }
+
+    /// Returns the current state of the task's container, or `None` if there is no container.
+    fn container_state(&self) -> Option<ContainerState> {
+        self.engine.containers().inspect(&self.name()).ok().map(|container| container.state)
+    }
+
+    /// Waits until the task should stop, or the agent has stopped.
+    async fn await_stop_order(&self) {
+        let mut desired = self.desired.clone();
+        let _ = desired.wait_for(|&desired| !desired.is_wanted()).await;
     }
 
     /// Resumes managing the task's container, if one exists from before the daemon restarted.
@@ -156,17 +168,13 @@ impl TaskRunner {
         if self.task.status.state.is_terminal() {
             return;
         }
-        let Ok(inspection) = self.engine.containers().inspect(&self.name()) else { return };
-        match inspection.state {
+        let Some(state) = self.container_state() else { return };
+        match state {
             // Remove the container so that a later step recreates it: its secrets and configs were
             // only in memory and were lost in the restart.
             ContainerState::Created => {
-                if let Err(error) = self
-                    .engine
-                    .containers()
-                    .remove(&self.name(), skep_engine::RemoveOptions { force: true, volumes: true })
-                    .await
-                {
+                let options = RemoveOptions { force: true, volumes: true };
+                if let Err(error) = self.engine.containers().remove(&self.name(), options).await {
                     tracing::warn!(task = %self.task.id, error = with_causes(&error), "cannot remove a task's container that was created but never started");
                 }
             }
@@ -177,14 +185,15 @@ impl TaskRunner {
                 if let Ok(payloads) = self.payloads.for_task(&self.task, &self.template_node()) {
                     drop(self.engine.containers().restore_payloads(&self.name(), payloads));
                 }
-                // The next step waits for the health check again.
-                let is_unchecked = self.task.status.state == TaskState::Starting
-                    && (is_starting(&inspection.state) || is_unhealthy(&inspection.state));
+                // A task that has not passed its health check yet stays in `Starting`, and waits for the check again.
+                let is_unchecked =
+                    self.task.status.state == TaskState::Starting && (is_starting(&state) || is_unhealthy(&state));
                 self.move_to(if is_unchecked { TaskState::Starting } else { TaskState::Running }, "started");
             }
         }
     }
 
+    /// Reports `state`, or repeats the last report if the task has already reached that state.
     fn move_to(&mut self, state: TaskState, message: &str) {
         if self.task.status.state < state {
             self.report(state, message);
@@ -193,8 +202,9 @@ impl TaskRunner {
         }
     }
 
+    /// Moves the task to `state`, and tells the leader, with the current facts about the container.
     fn report(&mut self, state: TaskState, message: &str) {
-        let interruption = self.interruption().filter(|_| state.is_terminal());
+        let interruption = if state.is_terminal() { self.interruption() } else { None };
         self.task.status = TaskStatus {
             timestamp: now(),
             state,
@@ -210,20 +220,27 @@ impl TaskRunner {
         self.reporter.report(self.task.id, self.task.status.clone());
     }
 
-    fn report_error(&mut self, state: TaskState, message: &str, error: String) {
-        self.report_failure(state, message, FailureKind::Other, error);
+    /// Tells the leader what the task is waiting for, without changing its state.
+    fn report_waiting(&self, message: String) {
+        self.reporter.report(self.task.id, TaskStatus { message, ..self.task.status.clone() });
     }
 
-    fn report_failure(&mut self, state: TaskState, message: &str, kind: FailureKind, error: String) {
-        let (eviction, mut error) = match self.engine.budgets().excess_of(&self.name()) {
-            Some(excess @ (Excess::Reserve | Excess::Layer)) => (Some(Eviction::DiskShortage), excess.to_string()),
-            Some(excess @ (Excess::Disk(_) | Excess::Largest)) => (Some(Eviction::DiskBudget), excess.to_string()),
-            Some(excess @ Excess::Processes(_)) => (Some(Eviction::ProcessBudget), excess.to_string()),
-            None => (None, error),
-        };
+    /// Like [`report`](Self::report), with an error.
+    fn report_failure(&mut self, state: TaskState, message: &str, mut kind: FailureKind, mut error: String) {
+        // If the engine has stopped the container for using too much, `error` is only a consequence. Report the cause.
+        let excess = self.engine.budgets().excess_of(&self.name());
+        if let Some(excess) = &excess {
+            kind = FailureKind::Other;
+            error = excess.to_string();
+        }
+
         self.report(state, message);
-        self.task.status.failure = if eviction.is_some() { FailureKind::Other } else { kind };
-        self.task.status.eviction = eviction;
+        self.task.status.failure = kind;
+        self.task.status.eviction = excess.map(|excess| match excess {
+            Excess::Reserve | Excess::Layer => Eviction::DiskShortage,
+            Excess::Disk(_) | Excess::Largest => Eviction::DiskBudget,
+            Excess::Processes(_) => Eviction::ProcessBudget,
+        });
         error.truncate(error.floor_char_boundary(ERROR_LEN_MAX));
         self.task.status.error = error;
         self.reporter.report(self.task.id, self.task.status.clone());
@@ -231,7 +248,7 @@ impl TaskRunner {
 
     /// Returns the event outside of the task that has ended its container, if any.
     fn interruption(&self) -> Option<Interruption> {
-        let ContainerState::Exited(exit) = self.engine.containers().inspect(&self.name()).ok()?.state else {
+        let ContainerState::Exited(exit) = self.container_state()? else {
             return None;
         };
         match exit.cause {
@@ -242,7 +259,8 @@ impl TaskRunner {
         }
     }
 
-    /// Returns `None` for a task that others cannot reach at an address of its own.
+    /// Returns how the leader can tell that the task's program has started. Returns `None` for a task with neither an
+    /// overlay network nor a host-mode port, because the node does not watch the ports of such a task.
     fn start_sign(&self) -> Option<StartSign> {
         if self.task.networks.is_empty() && self.task.ports.is_empty() {
             return None;
@@ -255,20 +273,21 @@ impl TaskRunner {
         Some(if self.exposed_ports().is_empty() { StartSign::Process } else { StartSign::ExposedPort })
     }
 
-    /// Returns the TCP ports that the image exposes, unless the task runs another program than the image would. A queue
-    /// worker often has the image of a web server.
+    /// Returns the TCP ports that the image exposes, or none if the task runs another program than the image's own. For
+    /// example, a queue worker often uses the image of a web server, and never opens the server's port.
     fn exposed_ports(&self) -> BTreeSet<u16> {
         let container = self.engine.containers().inspect(&self.name());
         let Ok(image) = container.and_then(|container| self.engine.images().get(&container.config.image_id)) else {
             return BTreeSet::new();
         };
         let ContainerSpec { command, args, .. } = &self.task.spec.container;
-        let own_args = &image.config.cmd;
-        let only_adds_options = args.first().is_none_or(|first| first.starts_with('-'))
-            || !own_args.is_empty() && args.starts_with(own_args);
-        if !command.is_empty() || !only_adds_options {
+        let has_only_options = args.first().is_none_or(|first| first.starts_with('-'));
+        let extends_image_command = !image.config.cmd.is_empty() && args.starts_with(&image.config.cmd);
+        let runs_image_program = command.is_empty() && (has_only_options || extends_image_command);
+        if !runs_image_program {
             return BTreeSet::new();
         }
+        // The keys look like "80/tcp" or "80". Those of other protocols do not parse as a number.
         let ports = image.config.exposed_ports.keys().filter_map(|port| port.trim_end_matches("/tcp").parse().ok());
         ports.filter(|&port| port < EPHEMERAL_PORT_MIN).collect()
     }
@@ -285,39 +304,42 @@ impl TaskRunner {
 
     /// Returns the published ports, including ports that the node chose itself.
     fn port_status(&self) -> PortStatus {
-        let Ok(inspection) = self.engine.containers().inspect(&self.name()) else { return PortStatus::default() };
-        let ContainerState::Running(running) = inspection.state else { return PortStatus::default() };
+        let Some(ContainerState::Running(running)) = self.container_state() else { return PortStatus::default() };
         let ports = self.task.ports.iter().zip(running.ports);
         let ports = ports.map(|(wanted, got)| PortConfig { published_port: got.host_port, ..wanted.clone() });
         PortStatus { ports: ports.collect() }
     }
 
+    /// Does everything that can be done before the start, and reports the task as ready or rejected.
     async fn prepare(&mut self) {
         self.report(TaskState::Preparing, "preparing");
-        let mut desired = self.desired.clone();
-        let preparing = async {
-            let image = self.get_images().await.map_err(|error| (FailureKind::Image, error))?;
-            match self.task.spec.network_provider() {
-                // The owner may be replaced before this task starts, so create the container later.
-                Some(_) => {}
-                None => self.create_container(&image, None).await.map_err(|error| (FailureKind::Other, error))?,
-            }
-            // A task that starts at once finds such faults by itself.
-            if *self.desired.borrow() != TaskState::Ready {
-                return Ok(());
-            }
-            preflight::check(&self.engine, &self.task).await.map_err(|error| (FailureKind::Other, error))
-        };
         let prepared = tokio::select! {
-            prepared = preparing => Some(prepared),
-            // The task should stop: cancel a pull that takes long.
-            _ = desired.wait_for(|&desired| !desired.is_wanted()) => None,
+            prepared = self.prepare_container() => prepared,
+            // Cancel a long pull. The next step stops the task.
+            () = self.await_stop_order() => return,
         };
         match prepared {
-            Some(Ok(())) => self.report(TaskState::Ready, "prepared"),
-            Some(Err((kind, error))) => self.report_failure(TaskState::Rejected, "preparing", kind, error),
-            None => {}
+            Ok(()) => self.report(TaskState::Ready, "prepared"),
+            Err((kind, error)) => self.report_failure(TaskState::Rejected, "preparing", kind, error),
         }
+    }
+
+    /// Pulls the images and creates the container.
+    async fn prepare_container(&self) -> Result<(), (FailureKind, String)> {
+        let image = self.get_images().await.map_err(|error| (FailureKind::Image, error))?;
+
+        // A task that joins the network namespace of another task gets its container when it starts, because the other
+        // task may be replaced until then.
+        if self.task.spec.network_provider().is_none() {
+            self.create_container(&image, None).await.map_err(|error| (FailureKind::Other, error))?;
+        }
+
+        // If the task has to wait, the task that it replaces may still run. Find faults before the leader stops that task.
+        let has_to_wait = *self.desired.borrow() == TaskState::Ready;
+        if has_to_wait {
+            preflight::check(&self.engine, &self.task).await.map_err(|error| (FailureKind::Other, error))?;
+        }
+        Ok(())
     }
 
     /// Pulls the missing images of the task. Returns the configuration of the container's image.
@@ -336,39 +358,51 @@ impl TaskRunner {
     async fn create_container(&self, image: &ImageConfig, network_provider: Option<String>) -> Result<(), String> {
         let volumes = self.volumes.ready(&self.task.volumes).await?;
         let payloads = self.payloads.for_task(&self.task, &self.template_node())?;
-        let none = BTreeMap::new();
-        let (driver, options) =
-            self.task.log_driver().map_or(("", &none), |driver| (driver.name.as_str(), &driver.options));
-        let log = self.engine.containers().log_config(driver, options).map_err(|error| error.to_string())?;
+        // An empty name selects the node's default driver.
+        let Driver { name, options } = self.task.log_driver().cloned().unwrap_or_default();
+        let log = self.engine.containers().log_config(&name, &options).map_err(|error| error.to_string())?;
+
         let mut config = container_config(&self.task, &self.template_node(), payloads, &volumes, image, log)?;
         config.runtime = self.engine.containers().default_runtime();
         config.log_archive = log_destination(&self.task, &config, self.engine.log_archive_dir());
         if let Some(id) = network_provider {
             config.network = NetworkMode::Container(id);
         }
-        // The engine would create an empty volume if the copy were set aside meanwhile.
+
+        // Keep the copies of managed volumes in place until the container exists. If one were moved away in between, the
+        // engine would create an empty volume instead.
         let _in_place = self.await_copies().await?;
         check_volumes(&config, |name| self.engine.volumes().get(name).is_ok_and(|volume| volume.has_device()))?;
-        self.task.spec.container.mounts.iter().try_for_each(|mount| self.copies.ensure_subpath(mount))?;
+        for mount in &self.task.spec.container.mounts {
+            self.copies.ensure_subpath(mount)?;
+        }
+        for mount in &self.expanded_spec()?.mounts {
+            ensure_bind_source(mount)?;
+        }
         self.engine.containers().create(config).map(drop).map_err(|error| with_causes(&error))
     }
 
     /// Waits until the current copies of the task's managed volumes are in place. They stay there until
     /// the result is dropped.
     async fn await_copies(&self) -> Result<Option<OwnedMutexGuard<()>>, String> {
-        let spec = &self.task.spec.container;
-        let node = self.template_node();
-        let expanded = spec.expanded(&TemplateContext::new(&self.task, &node)).map_err(|error| error.to_string())?;
-        // The cluster has no record of a volume whose name depends on the node.
-        let mounts = expanded.mounts.iter().zip(&spec.mounts);
-        let recorded =
-            mounts.filter(|(mount, template)| mount.source == template.source || !template.source.contains(".Node"));
-        let volumes: Vec<_> = recorded.filter_map(|(mount, _)| mount.local_volume().map(str::to_owned)).collect();
+        let mut volumes = Vec::new();
+        for (mount, template) in self.expanded_spec()?.mounts.iter().zip(&self.task.spec.container.mounts) {
+            // The cluster does not manage a volume whose name depends on the node, such as `data-{{.Node.ID}}`.
+            let depends_on_node = mount.source != template.source && template.source.contains(".Node");
+            if !depends_on_node && let Some(name) = mount.local_volume() {
+                volumes.push(name.to_owned());
+            }
+        }
         let report_wait = |volume: &str| {
-            let message = format!("waiting until the current copy of volume {volume} is in place");
-            self.reporter.report(self.task.id, TaskStatus { message, ..self.task.status.clone() });
+            self.report_waiting(format!("waiting until the current copy of volume {volume} is in place"))
         };
         self.copies.await_current(&volumes, report_wait).await
+    }
+
+    /// Returns the container's spec with its templates expanded for this task and node.
+    fn expanded_spec(&self) -> Result<ContainerSpec, String> {
+        let context = TemplateContext::new(&self.task, &self.template_node());
+        self.task.spec.container.expanded(&context).map_err(|error| error.to_string())
     }
 
     /// Returns the properties of this node that templates can use.
@@ -381,63 +415,79 @@ impl TaskRunner {
         }
     }
 
+    /// Starts the container, and reports the task as running once it can get connections.
     async fn start(&mut self) {
         self.report(TaskState::Starting, "starting");
-        let mut owner = None;
+
+        // With the network `service:NAME`, the container joins the network namespace of a task of that service.
+        let mut provider = None;
         if let Some(service) = self.task.spec.network_provider().map(str::to_owned) {
             self.report(TaskState::Starting, &format!("waiting until service {service} runs on this node"));
-            let mut desired = self.desired.clone();
             tokio::select! {
-                id = network_provider::wait_until_running(&self.engine, &service, &self.task) => owner = Some(id),
-                _ = desired.wait_for(|&desired| !desired.is_wanted()) => return,
+                id = network_provider::wait_until_running(&self.engine, &service, &self.task) => provider = Some(id),
+                () = self.await_stop_order() => return,
             }
         }
-        if let Err(error) = self.start_container(owner).await {
+
+        if let Err(error) = self.start_container(provider).await {
             self.report_failure(TaskState::Failed, "starting", FailureKind::Start, error + &self.foreign_platform());
             return;
         }
         let started = Instant::now();
-        if self.engine.containers().inspect(&self.name()).is_ok_and(|inspection| is_starting(&inspection.state)) {
+
+        // A container with a health check must pass it first.
+        if self.container_state().is_some_and(|state| is_starting(&state)) {
             // Services that join this task's network namespace wait for this report.
             self.report(TaskState::Starting, "waiting until the container is healthy");
         }
-        // A container with a health check counts as running once it is healthy.
         let outcome = tokio::select! {
             outcome = self.await_first_health() => outcome,
             never = self.report_failing_check() => never,
         };
+
         match outcome {
             ContainerWaitOutcome::State(ContainerState::Running(running))
                 if running.health != HealthStatus::Unhealthy =>
             {
-                let is_replacement = !self.task.awaited_ports.is_empty();
-                let timeout = if is_replacement { REPLACEMENT_LISTEN_TIMEOUT } else { LISTEN_TIMEOUT };
-                let deadline = tokio::time::Instant::now() + timeout;
-                if tokio::time::timeout(LISTEN_REPORT_DELAY, self.await_listening(running.pid)).await.is_err() {
-                    // The ports may belong to a service that joins this task's network namespace,
-                    // and that waits for this task to start.
-                    self.report(TaskState::Starting, "waiting until the container listens on its ports");
-                    let _ = tokio::time::timeout_at(deadline, self.await_listening(running.pid)).await;
-                }
-                self.await_exposed_port(running.pid, started).await;
-                // These waits also end if the program exits. The task must then not take the place of a working one.
-                match self.engine.containers().inspect(&self.name()).map(|container| container.state) {
-                    Ok(state @ ContainerState::Exited(_)) => self.handle_end(&state).await,
-                    Ok(_) | Err(_) => self.report(TaskState::Running, "started"),
-                }
+                self.finish_start(running.pid, started).await;
             }
             ContainerWaitOutcome::State(state) => self.handle_end(&state).await,
             ContainerWaitOutcome::Removed => self.report_gone("starting", FailureKind::Start),
             ContainerWaitOutcome::NetworkLost => self.handle_network_loss().await,
+            // The next step waits for the restarted container, or stops the task.
             ContainerWaitOutcome::Restarted | ContainerWaitOutcome::ShouldStop => {}
+        }
+    }
+
+    /// Waits until a healthy container listens on its ports, and then reports the task as running. The task gets
+    /// connections from then on.
+    async fn finish_start(&mut self, pid: i32, started: Instant) {
+        // Give up at the deadline, because some programs open their ports late on purpose.
+        let is_replacement = !self.task.awaited_ports.is_empty();
+        let timeout = if is_replacement { REPLACEMENT_LISTEN_TIMEOUT } else { LISTEN_TIMEOUT };
+        let deadline = tokio::time::Instant::now() + timeout;
+        if tokio::time::timeout(LISTEN_REPORT_DELAY, self.await_listening(pid)).await.is_err() {
+            // The ports may belong to a service that joins this task's network namespace. That service only starts
+            // after this report.
+            self.report(TaskState::Starting, "waiting until the container listens on its ports");
+            let _ = tokio::time::timeout_at(deadline, self.await_listening(pid)).await;
+        }
+        self.await_exposed_port(pid, started).await;
+
+        // These waits also end if the program exits. The task must then not take the place of a working task.
+        match self.container_state() {
+            Some(state @ ContainerState::Exited(_)) => self.handle_end(&state).await,
+            Some(_) | None => self.report(TaskState::Running, "started"),
         }
     }
 
     /// Waits until a container that has just started is healthy, has ended, or has to be replaced.
     async fn await_first_health(&self) -> ContainerWaitOutcome {
-        match self.task.keeps_starting {
-            true => self.await_state(|state| !is_starting(state) && !is_unhealthy(state)).await,
-            false => self.await_state(|state| !is_starting(state)).await,
+        if self.task.keeps_starting {
+            // A failing check does not end the wait: a database may be recovering its data.
+            self.await_state(|state| !is_starting(state) && !is_unhealthy(state)).await
+        } else {
+            self.await_state(|state| !is_starting(state)).await
         }
     }
 
@@ -460,41 +510,12 @@ impl TaskRunner {
         }
     }
 
-    /// Waits until the task listens on its published TCP ports, and on those of the task that it
-    /// replaces. A task gets connections as soon as it is reported as running. The caller gives up after
-    /// [`LISTEN_TIMEOUT`], because some tasks open their ports late on purpose.
+    /// Waits until the task listens on its ports, has ended, or should stop.
     async fn await_listening(&self, pid: i32) {
-        let ports = self.task.mesh_ports.iter().filter(|(protocol, _)| *protocol == Protocol::Tcp);
-        let ports = ports.map(|&(_, port)| port).chain(self.task.awaited_ports.iter().copied());
-        let ports = BTreeSet::from_iter(ports);
-        let routes = self.task.targets.iter().filter(|(frontend, _)| matches!(frontend, Frontend::Route(_)));
-        let routed: Vec<u16> = routes.map(|(_, target)| target.port).collect();
-        let listens = async {
-            let mut listeners = Listeners::of_task(&self.task, pid);
-            let mut first_seen = None;
-            while !ports.is_empty() {
-                let (open, loopback) = listeners.ports(&ports).await;
-                // It is useless to wait for a server that has chosen a loopback address. The leader explains that.
-                let is_bound = |port: &u16| open.contains(port) || loopback.contains(port);
-                let count = ports.iter().filter(|port| is_bound(port)).count();
-                // Once one port is listening, wait at most `OTHER_PORTS_TIMEOUT` for the rest. Some
-                // never open, such as 443 of a web server without a certificate. The ports of routes must open.
-                if count == ports.len()
-                    || count > 0
-                        && first_seen.get_or_insert_with(Instant::now).elapsed() > OTHER_PORTS_TIMEOUT
-                        && routed.iter().all(is_bound)
-                {
-                    break;
-                }
-                tokio::time::sleep(LISTEN_POLL_INTERVAL).await;
-            }
-        };
-        let mut desired = self.desired.clone();
         tokio::select! {
-            () = listens => {}
-            // The container has ended.
+            () = ports::wait_until_listening(&self.task, pid) => {}
             _ = self.await_state(has_ended) => {}
-            _ = desired.wait_for(|&desired| !desired.is_wanted()) => {}
+            () = self.await_stop_order() => {}
         }
     }
 
@@ -509,36 +530,32 @@ impl TaskRunner {
             return;
         }
         let timeout = check.interval.saturating_sub(started.elapsed()).min(LISTEN_TIMEOUT);
-        let listens = async {
-            while !listening::is_server(pid).await {
-                tokio::time::sleep(LISTEN_POLL_INTERVAL).await;
-            }
-        };
         tokio::select! {
-            _ = tokio::time::timeout(timeout, listens) => {}
+            _ = tokio::time::timeout(timeout, ports::wait_until_server(pid)) => {}
             // The container has ended, or the task should stop.
             _ = self.await_state(has_ended) => {}
         }
     }
 
+    /// Starts the container as soon as nothing stands in its way. Returns without a start if the task should stop first.
     async fn start_container(&self, network_provider: Option<String>) -> Result<(), String> {
         let name = self.name();
-        let mut desired = self.desired.clone();
         let is_ready = async {
-            if self.engine.containers().inspect(&name).is_err() {
-                self.create_container(&*self.get_images().await?, network_provider).await?;
+            // The container is missing if it joins another task's network, or if `adopt` has removed it.
+            if self.container_state().is_none() {
+                let image = self.get_images().await?;
+                self.create_container(&image, network_provider).await?;
             }
             self.stopping.wait_for_room(&self.engine, &name).await;
             if self.task.spec.exclusive {
-                let message = "waiting for the lease of the exclusive replica".to_owned();
-                self.reporter.report(self.task.id, TaskStatus { message, ..self.task.status.clone() });
+                self.report_waiting("waiting for the lease of the exclusive replica".to_owned());
                 self.leases.acquire(&self.engine, &self.task).await?;
             }
             self.await_copies().await.map(drop)
         };
         tokio::select! {
             is_ready = is_ready => is_ready?,
-            _ = desired.wait_for(|&desired| !desired.is_wanted()) => return Ok(()),
+            () = self.await_stop_order() => return Ok(()),
         }
         self.engine.containers().start(&name).await.map_err(|error| match error {
             // Report only the reason, without the container's name: the error column of a task
@@ -548,53 +565,9 @@ impl TaskRunner {
         })
     }
 
-    /// Reports the ports on which the task listens while it starts. Keeps doing so if it has a route or a published port,
-    /// because a release can change those without a new task. Never returns.
+    /// Reports the ports on which the task listens. Never returns.
     async fn report_listening_ports(&self) -> ContainerWaitOutcome {
-        let mut status = self.task.status.clone();
-        let pid = status.container_status.as_ref().map(|container| container.pid);
-        let on_host = self.task.ports.iter().map(|port| (port.protocol, port.target_port));
-        let expected = self.task.mesh_ports.iter().copied().chain(on_host);
-        let expected: BTreeSet<u16> = expected.filter(|port| port.0 == Protocol::Tcp).map(|port| port.1).collect();
-        let exposed = self.exposed_ports();
-        let start = Instant::now();
-        let mut listeners = pid.map(|pid| Listeners::of_task(&self.task, pid));
-        while let Some(listeners) =
-            listeners.as_mut().filter(|_| !self.task.networks.is_empty() || !expected.is_empty())
-        {
-            let open = &status.listening_ports;
-            let lacks_own_port = match &self.task.usual_ports {
-                Some(usual) => open.len() < usual.len(),
-                None => status.start_sign == Some(StartSign::ExposedPort),
-            };
-            let is_awaited = lacks_own_port || expected.iter().any(|port| !open.contains(port));
-            let age = start.elapsed();
-            if expected.is_empty() && age > if is_awaited { PORT_CHECK_PERIODS.1 } else { PORT_CHECK_PERIODS.0 } {
-                break;
-            }
-
-            // Look more often while the leader may be waiting for a port.
-            let delay = if is_awaited { age / 10 } else { age };
-            let delay_max = if is_awaited || !expected.is_empty() { PORT_CHECK_DELAYS.1 } else { Duration::MAX };
-            tokio::time::sleep(delay.clamp(PORT_CHECK_DELAYS.0, delay_max)).await;
-            let (ports, mut loopback_ports) = listeners.ports(&expected).await;
-            loopback_ports.retain(|port| expected.contains(port) || ports.is_empty() && !expected.is_empty());
-            let is_same = (&ports, &loopback_ports) == (&status.listening_ports, &status.loopback_ports);
-            if !(is_same || ports.is_empty() && loopback_ports.is_empty()) {
-                // Other ports do not count: RabbitMQ opens those for its peers long before that for its clients.
-                let serves = ports.iter().any(|port| exposed.contains(port) || expected.contains(port));
-                if serves && status.start_sign == Some(StartSign::ExposedPort) {
-                    status.start_sign = Some(StartSign::Process);
-                }
-                status.listening_ports = ports;
-                status.loopback_ports = loopback_ports;
-                self.reporter.amend(self.task.id, |reported| {
-                    reported.start_sign = status.start_sign;
-                    reported.listening_ports.clone_from(&status.listening_ports);
-                    reported.loopback_ports.clone_from(&status.loopback_ports);
-                });
-            }
-        }
+        ports::report_changes(&self.reporter, &self.task, &self.exposed_ports()).await;
         std::future::pending().await
     }
 
@@ -606,6 +579,7 @@ impl TaskRunner {
         std::future::pending().await
     }
 
+    /// Watches a running task until its container ends or becomes unhealthy, or until the task should stop.
     async fn watch(&mut self) {
         let outcome = tokio::select! {
             outcome = self.await_state(has_ended) => outcome,
@@ -626,11 +600,11 @@ impl TaskRunner {
     /// stop.
     async fn await_state(&self, wanted: fn(&ContainerState) -> bool) -> ContainerWaitOutcome {
         let Ok(mut state) = self.engine.containers().watch(&self.name()) else { return ContainerWaitOutcome::Removed };
-        let mut desired = self.desired.clone();
         let outcome = async {
             let Ok(found) = state.wait_for(wanted).await.map(|state| state.clone()) else {
                 return ContainerWaitOutcome::Removed;
             };
+            // `docker restart` also makes the container exit. That is not the end of the task.
             if matches!(found, ContainerState::Exited(_))
                 && self.engine.containers().is_running_after_restart(&self.name()).await
             {
@@ -642,23 +616,29 @@ impl TaskRunner {
         tokio::select! {
             outcome = outcome => outcome,
             () = network_provider::wait_until_gone(&self.engine, &name) => ContainerWaitOutcome::NetworkLost,
-            _ = desired.wait_for(|&desired| !desired.is_wanted()) => ContainerWaitOutcome::ShouldStop,
+            () = self.await_stop_order() => ContainerWaitOutcome::ShouldStop,
         }
     }
 
+    /// Reports that the task has failed because its container no longer exists.
     fn report_gone(&mut self, message: &str, kind: FailureKind) {
         let error = format!("No such container: {}: it was removed outside of the cluster", self.name());
         self.report_failure(TaskState::Failed, message, kind, error);
+        // After a disk shortage, the node itself has removed the container.
         if self.task.status.eviction != Some(Eviction::DiskShortage) {
             self.task.status.interruption = Some(Interruption::ContainerRemoved);
         }
         self.reporter.report(self.task.id, self.task.status.clone());
     }
 
-    /// Handles a container that has exited or is unhealthy. Only a leader can replace it. Without one, an unhealthy container
-    /// keeps running, and one that has exited is started again if that is safe.
+    /// Handles a container that has exited or is unhealthy. Usually reports the end, so that the leader replaces the task.
+    ///
+    /// Without a leader, nothing would replace the task. An unhealthy container then keeps running, and a container that
+    /// has exited is started again if that is safe (ADR 100).
     async fn handle_end(&mut self, state: &ContainerState) {
         let exited_at = Instant::now();
+
+        // How long to wait before acting without a leader. `None` if the task must end in any case.
         let delay = match state {
             ContainerState::Running(_) => Some(PROBE_POLL_INTERVAL),
             ContainerState::Exited(exit) => {
@@ -668,41 +648,42 @@ impl TaskRunner {
         };
         let Some(delay) = delay else { return self.report_end(state).await };
 
-        let mut desired = self.desired.clone();
         let has_leader = tokio::select! {
             answers = self.leader.answers() => answers,
-            _ = desired.wait_for(|&desired| !desired.is_wanted()) => return,
+            () = self.await_stop_order() => return,
         };
         if has_leader {
             return self.report_end(state).await;
         }
 
-        let is_alone =
-            self.leader.stays_away_for(delay).await && self.desired.has_changed().is_ok_and(|is_new| !is_new);
-        match self.engine.containers().inspect(&self.name()).map(|container| container.state) {
-            Ok(ContainerState::Exited(_)) if is_alone => {
+        // Only restart if no leader has returned during the delay, and the agent still runs and has no new order.
+        let may_restart = self.leader.stays_away_for(delay).await && matches!(self.desired.has_changed(), Ok(false));
+        match self.container_state() {
+            Some(ContainerState::Exited(_)) if may_restart => {
                 self.restarts.record(exited_at, Instant::now());
                 self.restart().await;
             }
-            Ok(state @ ContainerState::Exited(_)) => self.report_end(&state).await,
-            // The next step looks at the container again.
-            Ok(_) | Err(_) => {}
+            Some(state @ ContainerState::Exited(_)) => self.report_end(&state).await,
+            // The next step checks the container again.
+            Some(_) | None => {}
         }
     }
 
-    /// Handles a task whose network belonged to a container that has stopped. A leader replaces such a task. Without one, the
-    /// node restarts the other container, and then this one, which thereby joins the new network namespace.
+    /// Handles a task that has joined the network namespace of another container, after that container has stopped.
+    ///
+    /// Usually stops the task, so that the leader replaces it. Without a leader, waits until the node has restarted the
+    /// other container, and then restarts this task's container in the new namespace.
     async fn handle_network_loss(&mut self) {
         let may_restart = !must_not_run_twice(&self.task) && self.is_only_user_of_storage();
         if may_restart && !self.leader.answers().await {
-            let (engine, name) = (self.engine.clone(), self.name());
-            let mut desired = self.desired.clone();
+            let name = self.name();
             let is_provider_back = tokio::select! {
-                () = network_provider::wait_until_back(&engine, &name) => true,
+                () = network_provider::wait_until_back(&self.engine, &name) => true,
+                // This only completes when a leader is back.
                 _ = self.leader.stays_away_for(Duration::MAX) => false,
-                _ = desired.wait_for(|&desired| !desired.is_wanted()) => return,
+                () = self.await_stop_order() => return,
             };
-            if is_provider_back && engine.containers().stop(&name, None).await.is_ok() {
+            if is_provider_back && self.engine.containers().stop(&name, None).await.is_ok() {
                 return self.restart().await;
             }
         }
@@ -711,21 +692,23 @@ impl TaskRunner {
 
     /// Returns whether no other node can mount the task's volumes, and no operation is replacing them.
     fn is_only_user_of_storage(&self) -> bool {
-        let node = self.template_node();
-        let Ok(spec) = self.task.spec.container.expanded(&TemplateContext::new(&self.task, &node)) else {
+        let Ok(spec) = self.expanded_spec() else { return false };
+
+        // A directory of the host may be a network share, unless the task is tied to this node.
+        if self.task.spec.files_node.is_none() && spec.mounts.iter().any(Mount::binds_data) {
             return false;
-        };
+        }
+
+        // A volume that mounts a device may also be a network share.
         let is_local = |name: &str| {
             self.engine.volumes().get(name).is_ok_and(|volume| !volume.has_device())
                 && !self.copies.is_being_replaced(name)
         };
         let is_named_volume = |mount: &&Mount| mount.kind == MountKind::Volume && !mount.source.is_empty();
-        // A directory of the host may be a network share, unless the task is tied to this node.
-        (self.task.spec.files_node.is_some() || !spec.mounts.iter().any(Mount::binds_data))
-            && spec.mounts.iter().filter(is_named_volume).all(|mount| mount.local_volume().is_some_and(is_local))
+        spec.mounts.iter().filter(is_named_volume).all(|mount| mount.local_volume().is_some_and(is_local))
     }
 
-    /// Starts the task's container again. For the leader, the task goes on.
+    /// Starts the task's container again. The task keeps its state, so the leader does not see a failure.
     async fn restart(&mut self) {
         tracing::info!(task = self.name(), "restarting a task that has exited, because no leader can replace it");
         self.exits.add(&self.task.service_name);
@@ -738,11 +721,15 @@ impl TaskRunner {
         }
     }
 
+    /// Reports the final state of a task whose container has exited or is unhealthy. Stops an unhealthy container first.
     async fn report_end(&mut self, state: &ContainerState) {
-        let is_done = matches!(state, ContainerState::Exited(exit) if exit.code == 0);
-        if !is_done || self.task.job_iteration.is_none() {
+        // The metrics count each end but that of a successful job.
+        let has_succeeded = matches!(state, ContainerState::Exited(exit) if exit.code == 0);
+        let is_finished_job = has_succeeded && self.task.job_iteration.is_some();
+        if !is_finished_job {
             self.exits.add(&self.task.service_name);
         }
+
         match state {
             ContainerState::Exited(exit) if exit.cause == ExitCause::LeaseEnded => {
                 self.report(TaskState::Shutdown, LEASE_ENDED);
@@ -757,6 +744,7 @@ impl TaskRunner {
                 let detail = if exit.error.is_empty() { String::new() } else { format!(": {}", exit.error) };
                 let error = format!("task: non-zero exit ({}){killed}{detail}{}", exit.code, self.foreign_platform());
                 let kind = if exit.oom_killed { FailureKind::OutOfMemory } else { FailureKind::Other };
+                // The whole host ran out of memory, so another program may be to blame.
                 if let Some(peak) = exit.host_shortage {
                     let engine = self.engine.clone();
                     let killed = Some((self.name(), peak));
@@ -765,6 +753,7 @@ impl TaskRunner {
                 }
                 self.report_failure(TaskState::Failed, "started", kind, error);
             }
+            // The container is unhealthy.
             ContainerState::Running(_) => {
                 let stopped = self.engine.containers().stop(&self.name(), None).await;
                 let code = stopped.map_or_else(|error| with_causes(&error), |exit| exit.code.to_string());
@@ -775,12 +764,14 @@ impl TaskRunner {
         }
     }
 
-    /// Returns a suffix for an error message if the image is for another processor than this node's.
+    /// Returns a suffix for an error message if the image is for another CPU architecture, or else an empty string.
     fn foreign_platform(&self) -> String {
-        let image = self.engine.images().get(&self.task.spec.container.image).ok();
+        let Ok(image) = self.engine.images().get(&self.task.spec.container.image) else { return String::new() };
         let own = skep_images::architecture();
-        let other = image.map(|image| image.architecture).filter(|found| !found.is_empty() && found != own);
-        other.map(|other| format!(" (the image is for {other}, and the node is {own})")).unwrap_or_default()
+        if image.architecture.is_empty() || image.architecture == own {
+            return String::new();
+        }
+        format!(" (the image is for {}, and the node is {own})", image.architecture)
     }
 
     /// Returns the output of the last health check as a suffix for an error message (`: OUTPUT`),
@@ -794,8 +785,7 @@ impl TaskRunner {
 
     /// Waits until the task, which no longer gets new connections, has answered its open requests.
     async fn drain(&self, timeout: Duration) {
-        let state = self.engine.containers().inspect(&self.name()).map(|container| container.state);
-        let Ok(ContainerState::Running(running)) = state else { return };
+        let Some(ContainerState::Running(running)) = self.container_state() else { return };
         if !self.task.networks.is_empty() {
             draining::drain(&self.overlay, &self.task, running.pid, timeout).await;
         }
@@ -803,8 +793,8 @@ impl TaskRunner {
 
     /// Lets a shutdown of the host wait for the task's open requests. Never returns.
     ///
-    /// A primary does not wait for the node's other tasks: nobody can use its service until a standby has taken over,
-    /// and their requests may need it.
+    /// A primary, such as that of a database, is then stopped at once, before the node's other tasks have drained. Its
+    /// standby only takes over after that, and the open requests of the other tasks may need the database.
     async fn drain_before_shutdown(&self) -> ContainerWaitOutcome {
         let drain = async {
             self.drain(shutdown::DRAIN_TIMEOUT).await;
@@ -818,18 +808,22 @@ impl TaskRunner {
         std::future::pending().await
     }
 
+    /// Lets the task answer its open requests, stops its container, and reports `message`.
     async fn stop(&mut self, message: &str) {
         let timeout = self.drain_timeout.borrow().unwrap_or(DRAIN_TIMEOUT_DEFAULT);
         self.drain(timeout.duration()).await;
         match self.engine.containers().retire(&self.name()).await {
             Ok(()) | Err(EngineError::NoContainer(_)) => self.report(TaskState::Shutdown, message),
-            Err(error) => self.report_error(TaskState::Failed, "shutting down", with_causes(&error)),
+            Err(error) => {
+                self.report_failure(TaskState::Failed, "shutting down", FailureKind::Other, with_causes(&error))
+            }
         }
     }
 }
 
 /// The result of waiting for a container's state.
 enum ContainerWaitOutcome {
+    /// The container has reached a state that the caller was waiting for.
     State(ContainerState),
     /// A user has restarted the container. The task goes on.
     Restarted,
@@ -841,6 +835,7 @@ enum ContainerWaitOutcome {
     Removed,
 }
 
+/// Returns whether the container has yet to run, or its health check has no result yet.
 fn is_starting(state: &ContainerState) -> bool {
     match state {
         ContainerState::Running(running) => running.health == HealthStatus::Starting,
@@ -853,6 +848,7 @@ fn is_unhealthy(state: &ContainerState) -> bool {
     matches!(state, ContainerState::Running(running) if running.health == HealthStatus::Unhealthy)
 }
 
+/// Returns whether the container has exited or is unhealthy. Either ends its task.
 fn has_ended(state: &ContainerState) -> bool {
     match state {
         ContainerState::Running(running) => running.health == HealthStatus::Unhealthy,
@@ -867,7 +863,6 @@ fn now() -> Timestamp {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     #[test]

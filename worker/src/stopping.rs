@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
-use skep_engine::{ContainerConfig, ContainerState, Engine, MountSource, NetworkMode, PublishedPort};
+use skep_engine::{ContainerConfig, ContainerMount, ContainerState, Engine, MountSource, NetworkMode};
 
 use crate::conversion::{APPLICATION_ID_LABEL, SERVICE_ID_LABEL};
 
@@ -45,30 +45,45 @@ const fn is_running(state: &ContainerState) -> bool {
 
 /// Returns whether two containers may need the same port of the host, or the same files.
 fn is_in_the_way(old: &ContainerConfig, new: &ContainerConfig) -> bool {
-    let is_same_service = old.labels.get(SERVICE_ID_LABEL) == new.labels.get(SERVICE_ID_LABEL);
-    // A renamed service has the same files. Unrelated services may share a socket.
-    let [old_stack, new_stack] = [old, new].map(|config| config.labels.get(APPLICATION_ID_LABEL));
-    let is_same_application = is_same_service || (old_stack.is_some() && old_stack == new_stack);
-    // The ports of a container in the host's network are unknown.
-    let uses_host_network = [old, new].iter().any(|config| config.network == NetworkMode::Host);
-    let shares_port = old.ports.iter().any(|old| {
-        let is_same = |new: &PublishedPort| (new.protocol, new.host_port) == (old.protocol, old.host_port);
-        old.host_port != 0 && new.ports.iter().any(is_same)
-    });
-    let shares_files = old.mounts.iter().any(|old| {
-        new.mounts.iter().any(|new| match (&old.source, &new.source) {
-            (MountSource::Volume { name: old, .. }, MountSource::Volume { name: new, .. }) => old == new,
-            (MountSource::Bind { path: old_path, .. }, MountSource::Bind { path: new_path, .. }) => {
-                is_same_application && !new.read_only && old_path == new_path
-            }
-            _ => false,
-        })
-    });
-    shares_port || shares_files || (is_same_service && uses_host_network)
+    shares_port(old, new) || shares_files(old, new)
+}
+
+fn is_same_service(old: &ContainerConfig, new: &ContainerConfig) -> bool {
+    old.labels.get(SERVICE_ID_LABEL) == new.labels.get(SERVICE_ID_LABEL)
+}
+
+fn is_same_application(old: &ContainerConfig, new: &ContainerConfig) -> bool {
+    old.labels.get(APPLICATION_ID_LABEL).is_some_and(|id| new.labels.get(APPLICATION_ID_LABEL) == Some(id))
+}
+
+fn shares_port(old: &ContainerConfig, new: &ContainerConfig) -> bool {
+    // The ports of a container in the host's network are unknown. Assume that tasks of one service use the same ports.
+    let uses_host_network = old.network == NetworkMode::Host || new.network == NetworkMode::Host;
+    if uses_host_network && is_same_service(old, new) {
+        return true;
+    }
+    // Port 0 stands for any free port, so it never conflicts.
+    let mut fixed = old.ports.iter().filter(|old| old.host_port != 0);
+    fixed.any(|old| new.ports.iter().any(|new| new.protocol == old.protocol && new.host_port == old.host_port))
+}
+
+fn shares_files(old: &ContainerConfig, new: &ContainerConfig) -> bool {
+    // Unrelated services often bind the same path on purpose, such as a socket. Within an application, the new service
+    // may be the old one under another name.
+    let are_related = is_same_service(old, new) || is_same_application(old, new);
+    let conflicts = |old: &ContainerMount, new: &ContainerMount| match (&old.source, &new.source) {
+        (MountSource::Volume { name: old, .. }, MountSource::Volume { name: new, .. }) => old == new,
+        (MountSource::Bind { path: old_path, .. }, MountSource::Bind { path: new_path, .. }) => {
+            are_related && !new.read_only && old_path == new_path
+        }
+        _ => false,
+    };
+    old.mounts.iter().any(|old| new.mounts.iter().any(|new| conflicts(old, new)))
 }
 
 #[cfg(test)]
 mod tests {
+    use skep_engine::PublishedPort;
     use skep_model::container::{Mount, MountKind};
     use skep_model::port::Protocol;
 
@@ -121,6 +136,7 @@ mod tests {
             let mount = Mount { kind, source: source.into(), read_only, ..Mount::default() };
             ContainerConfig { mounts: vec![container_mount(&mount)], ..container(service) }
         };
+        // The old container belongs to service `a`, and writes to `data` through a mount of `kind`.
         for (case, kind, new, want) in [
             ("the same volume", Volume, mounting("b", Volume, "data", false), true),
             ("another volume", Volume, mounting("a", Volume, "other", false), false),

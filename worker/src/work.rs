@@ -48,6 +48,11 @@ const MESSAGE_LEN_MAX: usize = 4096;
 pub trait BackupRunner: Send + Sync + 'static {
     /// Runs one action. The future is never dropped early, and must return soon after the work is
     /// cancelled: later work on the same copies waits for it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the repository or a copy cannot be read or written, or if the work is cancelled.
+    /// [`WorkError::is_temporary`] says whether another attempt may succeed.
     fn run(&self, action: Action, context: WorkContext) -> BoxFuture<'_, Result<WorkOutput, WorkError>>;
 }
 

@@ -30,6 +30,10 @@ const ACCEPT_DELAY: Duration = Duration::from_millis(100);
 /// Opens streams to the dashboards of managers. The daemon implements it.
 pub trait DashboardConnector: fmt::Debug + Send + Sync + 'static {
     /// Returns once `manager`, which may be this node, has accepted the stream.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason if the manager cannot be reached, or refuses the stream.
     fn connect_dashboard<'a>(&'a self, manager: &'a Peer) -> BoxFuture<'a, Result<Box<dyn PeerStream>, String>>;
 }
 

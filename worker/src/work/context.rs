@@ -48,6 +48,11 @@ impl WorkContext {
 
     /// Returns the directory of an incomplete copy, and creates the copy if it is missing. It may have
     /// the files of an earlier attempt.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the leader's current orders do not list `copy` as incomplete, or if the engine reports a conflict, such
+    /// as a volume in use. Both errors are temporary. Also fails if the directory cannot be created or moved.
     pub async fn incomplete_copy_dir(&self, copy: CopyId) -> Result<PathBuf, WorkError> {
         self.copies.ensure_incomplete(copy).await
     }
@@ -98,6 +103,10 @@ impl WorkContext {
     }
 
     /// Opens a stream to the node that has the other part of this work.
+    ///
+    /// # Errors
+    ///
+    /// Returns a temporary error if the node cannot be reached or is not `peer`, or if the work is cancelled first.
     pub async fn connect(&self, peer: &Peer) -> Result<Box<dyn PeerStream>, WorkError> {
         let connected = self.cancelled.run_until_cancelled(self.peers.connect(peer, self.id)).await;
         connected.unwrap_or_else(|| Err("the work was cancelled".into())).map_err(|reason| WorkError {

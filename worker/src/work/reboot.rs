@@ -30,7 +30,11 @@ pub struct Rebooter {
 }
 
 impl Rebooter {
-    /// `dir` is a directory that does not survive a reboot.
+    /// Reads the ID of the current boot from `dir`, or creates one. `dir` must not survive a reboot.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `dir` cannot be created, or the ID cannot be written there.
     pub fn new(dir: PathBuf, command: String) -> io::Result<Self> {
         skep_durable_file::create_directory(&dir, 0o700)?;
         let file = dir.join("boot-id");

@@ -24,6 +24,10 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> PeerStream for S {}
 /// Opens streams to other nodes. The daemon implements it.
 pub trait PeerConnector: Send + Sync + 'static {
     /// Opens a stream for the work `id`, and checks that the other end is the node `peer`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason if the node cannot be reached, or has the certificate of another node.
     fn connect<'a>(&'a self, peer: &'a Peer, id: WorkId) -> BoxFuture<'a, Result<Box<dyn PeerStream>, String>>;
 
     /// Lets `peer` connect to this node, even if this node is behind NAT, until the future is dropped.
