@@ -9,7 +9,7 @@ unexport RUSTFLAGS CARGO_ENCODED_RUSTFLAGS CARGO_BUILD_TARGET
 SHELL := scripts/as-user
 .SHELLFLAGS := /bin/sh -c
 
-# The processor to build for: x86_64 or aarch64.
+# The CPU architecture to build for: x86_64 or aarch64.
 ARCH = $(shell uname -m)
 IS_CROSS = $(filter-out $(shell uname -m),$(ARCH))
 TARGET = $(if $(IS_CROSS),$(ARCH)-unknown-linux-gnu,$$(rustc --print host-tuple))
@@ -84,7 +84,7 @@ check: format ## Run lints, and the unit tests that a change affects (needs no r
 	@scripts/bootstrap check
 	@scripts/check
 
-test: ## Run the unit tests and the main stories (also ONLY=PART-OF-A-NAME)
+test: ## Run the unit tests and the main end-to-end tests (also ONLY=PART-OF-A-NAME)
 	@scripts/test $(BUILD) test $(ONLY)
 
 test-all: ## Run all tests that do not depend on the machine's speed

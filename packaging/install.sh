@@ -101,7 +101,7 @@ main() {
     trap 'rm -rf "$directory"' EXIT
     cd "$directory"
     fetch_checksums
-    checksum=$(grep " $archive\$" SHA256SUMS) || fail "there is no release for $(uname -m) processors"
+    checksum=$(grep " $archive\$" SHA256SUMS) || fail "there is no release for $(uname -m) CPUs"
     fetch "$archive"
     [ "$($hash "$archive")" = "$checksum" ] || fail "the checksum of $archive is wrong: try again"
     tar -xzf "$archive"

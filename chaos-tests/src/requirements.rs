@@ -10,7 +10,7 @@ use crate::repository;
 /// Returns whether this process can create hosts with containers. If not, reports that the test is skipped.
 #[must_use]
 pub fn can_create_hosts() -> bool {
-    static OBSTACLE: LazyLock<Option<String>> = LazyLock::new(|| {
+    static BLOCKER: LazyLock<Option<String>> = LazyLock::new(|| {
         let output = Command::new(repository().join("scripts/check-host")).output();
         let output = output.expect("the repository has the script");
         (!output.status.success()).then(|| String::from_utf8_lossy(&output.stdout).into_owned())
@@ -19,8 +19,8 @@ pub fn can_create_hosts() -> bool {
     if !is_root() {
         return false;
     }
-    if let Some(obstacle) = &*OBSTACLE {
-        skip(obstacle);
+    if let Some(blocker) = &*BLOCKER {
+        skip(blocker);
         return false;
     }
     true

@@ -23,7 +23,7 @@ pub fn poll_quickly() {
 }
 
 /// Returns the pause before the next check. It grows with the time already `waited`: most checks start a
-/// client, which needs over 20 ms of processor time that the daemons then lack.
+/// client, which needs over 20 ms of CPU time that the daemons then lack.
 fn pause(waited: Duration) -> Duration {
     if POLLS_QUICKLY.load(Ordering::Relaxed) { PAUSE_MIN } else { (waited / 4).clamp(PAUSE_MIN, PAUSE_MAX) }
 }

@@ -120,7 +120,7 @@ impl Monitor {
 /// The reasons why a service has not converged. Each is only printed for the first task that has it.
 #[derive(Default)]
 struct PrintedReasons {
-    /// The failures from before the command. `None` until the first look.
+    /// The failures from before the command. `None` until the first poll.
     earlier: Option<BTreeSet<TaskFailure>>,
     all: BTreeSet<String>,
     last: String,

@@ -1,7 +1,7 @@
-//! Installs Skep on a host: chooses the binary for its processor, copies it there, and runs `skep setup`.
+//! Installs Skep on a host: chooses the binary for its CPU architecture, copies it there, and runs `skep setup`.
 
 mod binaries;
-mod processor;
+mod architecture;
 mod release;
 
 use std::fs::File;
@@ -12,7 +12,7 @@ use skep_model::reboot::{INSTALLED, STAGED};
 
 use self::binaries::SkepBinary;
 pub(crate) use self::binaries::{Binaries, BinaryArgs};
-pub(crate) use self::processor::Processor;
+pub(crate) use self::architecture::Architecture;
 use crate::remote::RootShell;
 
 /// Maximum difference between the clocks of two hosts. A host whose clock is behind would reject
@@ -80,12 +80,12 @@ impl Drop for StagedBinary<'_> {
     }
 }
 
-/// Checks that a host can become a node, and copies the binary for its processor to it.
+/// Checks that a host can become a node, and copies the binary for its CPU architecture to it.
 pub(crate) fn prepare<'a>(shell: &'a RootShell, host: &str, args: &BinaryArgs) -> anyhow::Result<StagedBinary<'a>> {
-    let processor = Processor::of_host(shell, host)?;
+    let architecture = Architecture::of_host(shell, host)?;
     check_clock(shell, host)?;
     let mut binaries = Binaries::new(args)?;
-    let binary = binaries.get(host, processor)?;
+    let binary = binaries.get(host, architecture)?;
     StagedBinary::copy(shell, binary).with_context(|| format!("cannot install Skep on {host}"))
 }
 

@@ -179,12 +179,12 @@ pub(crate) async fn for_each_frame(
     while let Some(frame) = body.frame().await {
         let Ok(data) = frame?.into_data() else { continue };
         buffer.extend_from_slice(&data);
-        while let Some(piece) = if raw { first_line(&buffer) } else { first_frame(&buffer) } {
-            let text = String::from_utf8_lossy(&buffer[piece.clone()]).into_owned();
+        while let Some(chunk) = if raw { first_line(&buffer) } else { first_frame(&buffer) } {
+            let text = String::from_utf8_lossy(&buffer[chunk.clone()]).into_owned();
             if handle(text, !raw && buffer[0] == 2).is_err() {
                 return Ok(());
             }
-            buffer.drain(..piece.end);
+            buffer.drain(..chunk.end);
         }
     }
     if raw && !buffer.is_empty() {

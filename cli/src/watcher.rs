@@ -12,13 +12,13 @@ pub(crate) use self::display::{Amount, Display};
 use crate::client::is_outage;
 use crate::output::print_note;
 
-/// The range of the time between two looks. It grows with the time that the work has taken.
+/// The range of the time between two polls. It grows with the time that the work has taken.
 const INTERVAL_MIN: Duration = Duration::from_millis(50);
 const INTERVAL_MAX: Duration = Duration::from_millis(250);
 /// How long requests may fail, for example during an election or a restart of the daemon.
 const OUTAGE_MAX: Duration = Duration::from_secs(120);
-/// The time after which a look counts as lost. A host that loses power closes no connection.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time after which a poll counts as lost. A host that loses power closes no connection.
+const POLL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The option of all commands that start operations.
 #[derive(Clone, Copy, clap::Args)]
@@ -31,7 +31,7 @@ pub(crate) struct DetachArg {
 /// The settings of one wait.
 pub(crate) struct Watcher {
     /// The sentence for a user who will not see the end.
-    farewell: String,
+    detach_message: String,
     outage_max: Duration,
     is_quiet: bool,
 }
@@ -39,12 +39,12 @@ pub(crate) struct Watcher {
 impl Watcher {
     /// Watches work whose state `command` shows later.
     pub(crate) fn new(command: &str) -> Self {
-        Self::with_farewell(format!("The cluster goes on by itself: see '{command}'."))
+        Self::with_detach_message(format!("The cluster goes on by itself: see '{command}'."))
     }
 
     /// Watches the operation `id`, or its parts.
     pub(crate) fn of_operation(id: &str) -> Self {
-        Self::with_farewell(format!(
+        Self::with_detach_message(format!(
             "The operation continues in the cluster. To cancel it, run 'skep operation cancel {id:.12}'."
         ))
     }
@@ -54,8 +54,8 @@ impl Watcher {
         Self::new(&format!("skep operation watch {id:.12}"))
     }
 
-    pub(crate) const fn with_farewell(farewell: String) -> Self {
-        Self { farewell, outage_max: OUTAGE_MAX, is_quiet: false }
+    pub(crate) const fn with_detach_message(detach_message: String) -> Self {
+        Self { detach_message, outage_max: OUTAGE_MAX, is_quiet: false }
     }
 
     pub(crate) fn quiet(self, is_quiet: bool) -> Self {
@@ -67,40 +67,40 @@ impl Watcher {
         Self { outage_max, ..self }
     }
 
-    /// Repeats `look` until it returns a value or an error, or the user presses Ctrl-C.
+    /// Repeats `check` until it returns a value or an error, or the user presses Ctrl-C.
     ///
-    /// A look that fails because the manager or the leader is away is repeated, so it must not change the cluster.
+    /// A poll that fails because the manager or the leader is away is repeated, so it must not change the cluster.
     pub(crate) async fn run<T>(
         self,
-        look: impl AsyncFnMut(&mut Display) -> anyhow::Result<Option<T>>,
+        check: impl AsyncFnMut(&mut Display) -> anyhow::Result<Option<T>>,
     ) -> anyhow::Result<T> {
-        self.run_with(&mut signal(SignalKind::interrupt())?, look).await
+        self.run_with(&mut signal(SignalKind::interrupt())?, check).await
     }
 
     /// Like [`run`](Self::run), for a command that has been listening for Ctrl-C before.
     pub(crate) async fn run_with<T>(
         self,
         interrupts: &mut Signal,
-        look: impl AsyncFnMut(&mut Display) -> anyhow::Result<Option<T>>,
+        check: impl AsyncFnMut(&mut Display) -> anyhow::Result<Option<T>>,
     ) -> anyhow::Result<T> {
         tokio::select! {
-            result = self.poll(look) => return result,
+            result = self.poll(check) => return result,
             _ = interrupts.recv() => {}
         }
-        print_note(format!("Stopped waiting. {}", self.farewell));
+        print_note(format!("Stopped waiting. {}", self.detach_message));
         Err(Interrupted.into())
     }
 
     /// Like [`run`](Self::run), but leaves Ctrl-C to the caller.
     pub(crate) async fn poll<T>(
         &self,
-        mut look: impl AsyncFnMut(&mut Display) -> anyhow::Result<Option<T>>,
+        mut check: impl AsyncFnMut(&mut Display) -> anyhow::Result<Option<T>>,
     ) -> anyhow::Result<T> {
         let mut display = Display::new(self.is_quiet);
         let started = Instant::now();
         let mut last_answer = started;
         loop {
-            let outage = match tokio::time::timeout(LOOK_TIMEOUT, look(&mut display)).await {
+            let outage = match tokio::time::timeout(POLL_TIMEOUT, check(&mut display)).await {
                 Ok(Ok(Some(value))) => return Ok(value),
                 Ok(Ok(None)) => None,
                 Ok(Err(error)) if is_outage(&error) => Some(error),
@@ -113,7 +113,7 @@ impl Watcher {
                     display.remove_stale_rows();
                 }
                 Some(error) if last_answer.elapsed() >= self.outage_max => {
-                    print_note(&self.farewell);
+                    print_note(&self.detach_message);
                     return Err(error.context("the result is unknown"));
                 }
                 Some(_) => display.show("outage", "waiting for the manager, which does not answer or has no leader"),

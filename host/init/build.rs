@@ -14,7 +14,7 @@ fn main() {
         .args(["--edition=2024", "--crate-name=skep_tiny", "--crate-type=bin", "tiny/main.rs", "-o"])
         .arg(&out)
         .args(["--target", &var("TARGET")])
-        // Cargo sets this variable if a linker is configured, as for a build for another processor.
+        // Cargo sets this variable if a linker is configured, as for a build for another CPU architecture.
         .args(env::var("RUSTC_LINKER").map(|linker| format!("-Clinker={linker}")))
         .args(["-Copt-level=s", "-Cpanic=abort", "-Cstrip=symbols", "-Clto=fat", "-Ccodegen-units=1"])
         .args(["-Ctarget-feature=+crt-static", "-Crelocation-model=static"])

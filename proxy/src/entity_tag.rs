@@ -67,12 +67,12 @@ fn remove_suffixes(request: &mut HeaderMap, name: HeaderName) -> Vec<HeaderValue
 
 fn without_suffixes(value: &HeaderValue) -> HeaderValue {
     let mut bytes = Vec::with_capacity(value.len());
-    for piece in value.as_bytes().split_inclusive(|&byte| byte == b'"') {
-        if let Some(text) = piece.strip_suffix(SUFFIX) {
+    for part in value.as_bytes().split_inclusive(|&byte| byte == b'"') {
+        if let Some(text) = part.strip_suffix(SUFFIX) {
             bytes.extend_from_slice(text);
             bytes.push(b'"');
         } else {
-            bytes.extend_from_slice(piece);
+            bytes.extend_from_slice(part);
         }
     }
     HeaderValue::from_bytes(&bytes).expect("all bytes come from a valid value")

@@ -114,14 +114,14 @@ mod tests {
     const BOTH: &str = "POST / HTTP/1.1|Content-Length: 5|Transfer-Encoding: chunked||";
     const CHUNKED: &str = "POST / HTTP/1.1|Transfer-Encoding: chunked||";
 
-    /// Feeds `text` in pieces of several sizes. In it, `|` is the end of a line.
+    /// Feeds `text` in chunks of several sizes. In it, `|` is the end of a line.
     #[track_caller]
     fn check(text: &str, is_ambiguous: bool) {
         let bytes = text.replace('|', "\r\n").into_bytes();
-        for piece_len in [1, 7, bytes.len()] {
+        for chunk_len in [1, 7, bytes.len()] {
             let mut framing = FramingCheck::default();
-            bytes.chunks(piece_len).for_each(|piece| framing.feed(piece));
-            assert_eq!(framing.is_ambiguous(), is_ambiguous, "{text:?} in pieces of {piece_len}");
+            bytes.chunks(chunk_len).for_each(|chunk| framing.feed(chunk));
+            assert_eq!(framing.is_ambiguous(), is_ambiguous, "{text:?} in chunks of {chunk_len}");
         }
     }
 

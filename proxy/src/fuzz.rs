@@ -35,7 +35,7 @@ fn check_framing(input: &[u8]) {
         let bytes = [start.as_bytes(), input].concat();
         let (mut whole, mut split) = (FramingCheck::default(), FramingCheck::default());
         whole.feed(&bytes);
-        bytes.chunks(3).for_each(|piece| split.feed(piece));
+        bytes.chunks(3).for_each(|chunk| split.feed(chunk));
         assert_eq!(whole, split);
     }
 }

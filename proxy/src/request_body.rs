@@ -35,7 +35,7 @@ struct Upload {
     wait: TaskWait,
 }
 
-/// The state of an upload. It is sent again for each piece of data.
+/// The state of an upload. It is sent again for each chunk of data.
 #[derive(Clone, Copy)]
 pub(crate) enum Progress {
     Sending,

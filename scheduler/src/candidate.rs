@@ -123,7 +123,7 @@ impl<'a> Candidate<'a> {
     pub(crate) fn rank(&self, index: NodeIndex) -> Rank {
         Rank {
             avoided: self.group.avoided.contains(&self.node.node.id),
-            failing: self.node.node.restrictions.is_last_resort
+            failing: self.node.node.taints.is_last_resort
                 || self.node.failing.contains(&self.group.requirements.service),
             device_users: self.node.device_users(&self.filters.devices, self.new_tasks),
             service_tasks: self.service_tasks + self.new_tasks,

@@ -37,7 +37,7 @@ impl ShutdownNotice {
         let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.is_confirmed.closed()).await;
 
         if tokio::time::timeout(TRANSFER_TIMEOUT, work.copies().await_last_transfers()).await.is_err() {
-            tracing::warn!("a standby copy has not got the last writes: its failover waits for this node");
+            tracing::warn!("a standby copy has not received the last writes: its failover waits for this node");
         }
     }
 

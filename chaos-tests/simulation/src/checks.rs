@@ -133,7 +133,7 @@ fn check_managers_agree(tables: &Tables) -> Result<(), String> {
 }
 
 fn check_most_nodes_in_service(before: &Tables, after: &Tables) -> Result<(), String> {
-    let count = |tables: &Tables| tables.nodes.iter().filter(|node| node.restrictions.is_out_of_service).count();
+    let count = |tables: &Tables| tables.nodes.iter().filter(|node| node.taints.is_out_of_service).count();
     if count(after) > count(before) && count(after) > after.nodes.len() / 2 {
         return Err("most nodes were taken out of service".to_owned());
     }

@@ -32,7 +32,7 @@ pub enum Scenario {
     /// The cluster orders certificates. It does so first, while the clocks of all hosts agree.
     Certificates,
     /// A release crashes late. This also needs clocks that agree: a leader whose clock is minutes ahead ends the
-    /// probation.
+    /// monitoring window.
     CrashingRelease,
     Alerts,
     /// All nodes reboot. This needs three managers, and clocks that agree.

@@ -1,4 +1,4 @@
-//! Tests the story of `docs/guide/move-from-docker.md`, with a real Docker Engine.
+//! Tests the steps of `docs/guide/move-from-docker.md`, with a real Docker Engine.
 //!
 //! `make soak` runs these tests with 1 GB of data, and with each fault in each phase.
 
@@ -49,7 +49,7 @@ fn under_load(host: &Host, work: impl FnOnce()) -> (BTreeSet<String>, Duration) 
             let (mut confirmed, mut pause, mut last) = (BTreeSet::new(), Duration::ZERO, Instant::now());
             while !is_done.load(Ordering::Relaxed) {
                 let item = format!("item-{}", rand::random::<u64>());
-                // The limit on the rate leaves the processor to the others.
+                // The limit on the rate leaves the CPU to the others.
                 let url = "http://127.0.0.1:8080/orders";
                 if host.exec("sh", &["-c", &format!("sleep 0.05; curl -fsm 1 -d {item} {url}")]).success {
                     confirmed.insert(item);
@@ -308,7 +308,7 @@ fn routes_replace_traefik_with_its_passwords_and_certificates() {
     run("forwardauth.address=http://sso");
     assert_has(
         &docker.fails("skep adopt --routes --yes shop"),
-        &["middleware guard: forwardauth.address has no counterpart"],
+        &["middleware guard: forwardauth.address has no equivalent"],
     );
     run("basicauth.users=ann:$(openssl passwd -apr1 hush)");
     assert_has(

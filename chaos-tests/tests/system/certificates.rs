@@ -127,7 +127,7 @@ fn routes(host: &Host) -> String {
 }
 
 /// Waits until exactly `count` routes have a valid certificate. The time limit is for each 50 of them, because their
-/// rate depends on the other tests that use the processors.
+/// rate depends on the other tests that use the CPUs.
 fn await_valid(host: &Host, count: usize) {
     for step in (50..count).step_by(50).chain([count]) {
         wait_until(&format!("{step} of {count} routes have a valid certificate"), LIMIT, || {

@@ -228,31 +228,31 @@ fn images_are_built_saved_and_loaded_and_files_are_copied() {
     let build = |tag: &str, argument: &str| {
         ok(&["build", "-q", "-t", tag, "--build-arg", argument, dir]).lines().last().unwrap().to_owned()
     };
-    let first = build("story:1", "WHO=bees");
-    assert_eq!(ok(&["run", "--rm", "story:1"]), "hello bees\n");
-    assert_eq!(ok(&["run", "--rm", "--entrypoint", "ls", "story:1", "/src"]), "Dockerfile\nkept.txt\n");
-    assert_eq!(first, build("story:2", "WHO=bees"), "an unchanged build gives the same image");
-    assert_ne!(first, build("story:3", "WHO=ants"), "a changed argument gives another image");
+    let first = build("built:1", "WHO=bees");
+    assert_eq!(ok(&["run", "--rm", "built:1"]), "hello bees\n");
+    assert_eq!(ok(&["run", "--rm", "--entrypoint", "ls", "built:1", "/src"]), "Dockerfile\nkept.txt\n");
+    assert_eq!(first, build("built:2", "WHO=bees"), "an unchanged build gives the same image");
+    assert_ne!(first, build("built:3", "WHO=ants"), "a changed argument gives another image");
     std::fs::write(context.path().join("left-out.log"), "other").unwrap();
-    assert_eq!(first, build("story:2", "WHO=bees"), "a changed file in .dockerignore gives the same image");
+    assert_eq!(first, build("built:2", "WHO=bees"), "a changed file in .dockerignore gives the same image");
     std::fs::write(context.path().join("kept.txt"), "changed").unwrap();
-    assert_ne!(first, build("story:2", "WHO=bees"), "a changed file that is copied gives another image");
+    assert_ne!(first, build("built:2", "WHO=bees"), "a changed file that is copied gives another image");
     std::fs::write(context.path().join("Dockerfile"), "FROM busybox\nRUN exit 3\n").unwrap();
     let (code, _, stderr) = docker(&cluster, &["build", "-q", dir]);
     assert!(code == 3 && stderr.contains("returned a non-zero code: 3"), "{code} {stderr}");
 
     let archive = context.path().join("saved.tar");
     let archive = archive.to_str().unwrap();
-    ok(&["save", "-o", archive, "story:1"]);
+    ok(&["save", "-o", archive, "built:1"]);
     let names = Command::new("tar").args(["-xOf", archive, "repositories"]).output().unwrap().stdout;
     assert!(
-        String::from_utf8_lossy(&names).starts_with(r#"{"story":{"1":""#),
+        String::from_utf8_lossy(&names).starts_with(r#"{"built":{"1":""#),
         "the archive contains the legacy repositories file"
     );
-    ok(&["rmi", "story:1", "story:2", "story:3"]);
-    assert!(ok(&["load", "-i", archive]).contains("story:1"));
-    assert_eq!(ok(&["inspect", "-f", "{{.Id}}", "story:1"]).trim(), first, "the loaded image has the same ID");
-    assert_eq!(ok(&["run", "--rm", "story:1"]), "hello bees\n");
+    ok(&["rmi", "built:1", "built:2", "built:3"]);
+    assert!(ok(&["load", "-i", archive]).contains("built:1"));
+    assert_eq!(ok(&["inspect", "-f", "{{.Id}}", "built:1"]).trim(), first, "the loaded image has the same ID");
+    assert_eq!(ok(&["run", "--rm", "built:1"]), "hello bees\n");
 
     // Files can be copied from and to running and stopped containers. Changes can be listed and
     // committed.

@@ -1,4 +1,4 @@
-//! Tests the story of `docs/guide/data.md`: a PostgreSQL under load moves, is backed up, loses its
+//! Tests the steps of `docs/guide/data.md`: a PostgreSQL under load moves, is backed up, loses its
 //! node, and comes back after the loss of all hosts.
 
 use std::collections::BTreeSet;

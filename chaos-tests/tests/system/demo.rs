@@ -43,7 +43,7 @@ fn lock_demo() -> File {
 }
 
 #[test]
-fn demo_tells_its_story_and_leaves_nothing_behind() {
+fn demo_runs_its_tour_and_leaves_nothing_behind() {
     require_root!();
     let _lock = lock_demo();
     let output = Command::new(program()).arg("demo").output().unwrap();

@@ -1,4 +1,4 @@
-//! The story of `docs/guide/git.md`, with a real Git server over SSH and HTTPS.
+//! Tests the steps of `docs/guide/git.md`, with a real Git server over SSH and HTTPS.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -122,13 +122,13 @@ fn each_push_is_deployed_or_says_why_not() {
                 shop.clone.ok("curl -fsS -m 20 --rate 10/s -H Host:shop.test '127.0.0.1/?[1-20]'");
             }
         });
-        let story = scope.spawn(|| {
+        let scenario = scope.spawn(|| {
             good_and_bad_pushes(&shop, secret);
             hostile_pushes(&shop);
             preview_of_a_branch(&shop);
             revoked_key_and_https(&shop);
         });
-        let ended = story.join();
+        let ended = scenario.join();
         is_over.store(true, Ordering::Relaxed);
         ended.unwrap();
         visitor.join().unwrap();

@@ -151,7 +151,7 @@ fn registry_replaces_a_node_that_sends_slowly() {
     let cluster = TestCluster::new(2);
     let (manager, worker) = (cluster.host(1), cluster.host(2));
     manager.start_registry();
-    // At this rate, the manager sends one piece every two minutes.
+    // At this rate, the manager sends one chunk every two minutes.
     manager.start_daemon_with(&["--insecure-registry", "10.77.0.1:5000", "--image-upload-rate", "8k"]);
     worker.start_daemon_with(&["--insecure-registry", "10.77.0.1:5000"]);
     cluster.form_swarm(1);

@@ -20,7 +20,7 @@ fn init_installs_a_server_and_creates_a_context() {
     let init =
         |flags: &[&str]| skep(&[&["init", "--port", "2222", "--name", "shop", "root@10.77.0.1"], flags].concat());
 
-    // A binary for the other processor is refused before anything changes.
+    // A binary for the other CPU architecture is refused before anything changes.
     let foreign = laptop.dir().join("foreign");
     let machine = if cfg!(target_arch = "x86_64") { 183 } else { 62 };
     fs::write(&foreign, [&b"\x7fELF\x02\x01"[..], &[0; 12], &[machine, 0]].concat()).unwrap();

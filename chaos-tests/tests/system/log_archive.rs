@@ -1,4 +1,4 @@
-//! The story of `docs/guide/what-happened.md`: logs that outlive their tasks, the timeline, and failing requests.
+//! Tests the steps of `docs/guide/what-happened.md`: logs that outlive their tasks, the timeline, and failing requests.
 
 use skep_chaos_tests::{Host, LIMIT, TestCluster, program, require_root, wait_until};
 

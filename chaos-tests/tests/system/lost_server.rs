@@ -1,5 +1,5 @@
-//! The story of `docs/guide/survive-a-dead-server.md`: a visitor keeps ordering from the shop while each of its three
-//! servers loses its power, and while all of them reboot.
+//! Tests the steps of `docs/guide/survive-a-dead-server.md`: a visitor keeps ordering from the shop while each of its
+//! three servers loses its power, and while all of them reboot.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;

@@ -1,4 +1,4 @@
-//! The stories of `docs/guide/previews.md` and `docs/guide/ci.md`, and builds that leave production alone.
+//! Tests the steps of `docs/guide/previews.md` and `docs/guide/ci.md`, and builds that leave production alone.
 
 use skep_chaos_tests::{Host, Terminal, TestCluster, require_root};
 
@@ -145,7 +145,7 @@ fn ci_deploys_a_preview_on_cleaned_data_and_staging_stays_apart() {
     shop.ok("skep preview settings --domain preview.test");
     shop.fails(&preview, "may not get the data of shop");
     shop.ok("skep preview settings --allow-data-from shop -- sh -c 'tee /proc/1/fd/1 </data/names; false'");
-    shop.fails(&preview, "has not got its data");
+    shop.fails(&preview, "has not received its data");
     shop.prints(&format!("{{ {preview} || true; {ci} logs -p shop-preview-fix-cart || true; }} >../seen 2>&1; grep Ann ../seen || echo hidden"), "hidden");
     shop.ok(&format!(
         "skep preview settings --allow-data-from shop -- sleep 999; {preview} --detach; skep preview settings --no-data"

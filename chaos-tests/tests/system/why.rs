@@ -15,7 +15,7 @@ const CAUSES: [(&str, &[&str]); 12] = [
     ("port", &["it listens on port 3000, but the published port leads to port 80"]),
     ("constraint", &["no node satisfies node.labels.disk==ssd", "n1: node.labels.disk is hdd", "is not set"]),
     ("reservation", &["it reserves 900 TiB of memory, but no node has more than", "n2 has "]),
-    ("processor", &["its image is for linux/s390x, but the nodes are linux/"]),
+    ("architecture", &["its image is for linux/s390x, but the nodes are linux/"]),
     ("memory", &["it ran out of memory at its limit of 16 MiB"]),
     ("crash", &["its program exited with code 3", " failures were within ", "no such table: orders"]),
     ("dependent", &["broken_constraint does not run: no node satisfies"]),
@@ -34,7 +34,7 @@ services:
   port: {<<: *base, command: httpd -f -p 3000, ports: ["8082:80"], deploy: *first}
   constraint: {<<: *base, command: sleep 999, deploy: {placement: {constraints: [node.labels.disk==ssd]}}}
   reservation: {<<: *base, command: sleep 999, deploy: {resources: {reservations: {memory: 900T}}}}
-  processor: {image: mainframe, command: sleep 999}
+  architecture: {image: mainframe, command: sleep 999}
   memory: {<<: *base, command: tail /dev/zero, deploy: {<<: *first, resources: {limits: {memory: 16M}}}}
   crash: {<<: *base, command: 'sh -c "echo no such table: orders; exit 3"', deploy: *first}
   dependent: {<<: *base, command: sleep 999, depends_on: [constraint]}

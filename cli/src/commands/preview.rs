@@ -305,7 +305,7 @@ async fn await_data(client: &Client, application: &str) -> anyhow::Result<Previe
         })
         .await?;
     if let Some(error) = &preview.data_error {
-        anyhow::bail!("the preview has not got its data, which is deleted again: {}", escape_controls(error));
+        anyhow::bail!("the preview has not received its data, which is deleted again: {}", escape_controls(error));
     }
     if let Some(time) = preview.backup_time {
         print_line(&format!("The preview starts on the backup of {}.", format_time(time)))?;

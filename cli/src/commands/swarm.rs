@@ -258,7 +258,7 @@ async fn reconnect(client: &Client, addresses: Vec<String>) -> anyhow::Result<()
         |node: &Node| node.is_ready() && node.manager_status.as_ref().is_none_or(|it| it.reachability == "reachable");
     let start = std::time::Instant::now();
     let watcher =
-        Watcher::with_farewell("If the cluster has no leader yet, name the addresses of all managers.".to_owned());
+        Watcher::with_detach_message("If the cluster has no leader yet, name the addresses of all managers.".to_owned());
     let missing = watcher
         .outage_max(RECONNECT_TIMEOUT)
         .run(async |_| {

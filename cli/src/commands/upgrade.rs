@@ -15,7 +15,7 @@ use skep_model::reboot::PREVIOUS;
 use self::history::History;
 use super::node::reboot::{self, REBOOTS_PATH};
 use crate::client::Client;
-use crate::install::{Binaries, BinaryArgs, Processor, StagedBinary, reported_id};
+use crate::install::{Binaries, BinaryArgs, Architecture, StagedBinary, reported_id};
 use crate::output::print_line;
 use crate::remote::RootShell;
 use crate::watcher::DetachArg;
@@ -104,9 +104,9 @@ fn digests(args: &BinaryArgs, nodes: &[Node]) -> anyhow::Result<BTreeMap<String,
     let mut binaries = Binaries::new(args)?;
     let mut digests = BTreeMap::new();
     for node in nodes {
-        let processor =
-            Processor::from_name(&node.description.platform.architecture).context("a node has an unknown processor")?;
-        digests.insert(node.id.clone(), binaries.get(&node.description.hostname, processor)?.digest.clone());
+        let architecture =
+            Architecture::from_name(&node.description.platform.architecture).context("a node has an unknown CPU architecture")?;
+        digests.insert(node.id.clone(), binaries.get(&node.description.hostname, architecture)?.digest.clone());
     }
     Ok(digests)
 }
@@ -146,20 +146,20 @@ fn connect(client: &Client, args: &UpgradeArgs, manager: &Info, node: &Node) -> 
     Ok(shell)
 }
 
-/// Copies to each node the binary for its processor, without installing it.
+/// Copies to each node the binary for its CPU architecture, without installing it.
 fn stage<'a>(args: &BinaryArgs, targets: &'a [(&Node, RootShell)]) -> anyhow::Result<Vec<StagedBinary<'a>>> {
     // Find all binaries before the first copy.
     let mut binaries = Binaries::new(args)?;
-    let mut processors = Vec::new();
+    let mut architectures = Vec::new();
     for (node, shell) in targets {
-        let processor = Processor::of_host(shell, &node.description.hostname)?;
-        binaries.get(&node.description.hostname, processor)?;
-        processors.push(processor);
+        let architecture = Architecture::of_host(shell, &node.description.hostname)?;
+        binaries.get(&node.description.hostname, architecture)?;
+        architectures.push(architecture);
     }
     let mut staged = Vec::new();
-    for ((node, shell), processor) in targets.iter().zip(processors) {
+    for ((node, shell), architecture) in targets.iter().zip(architectures) {
         let name = &node.description.hostname;
-        let copy = StagedBinary::copy(shell, binaries.get(name, processor)?);
+        let copy = StagedBinary::copy(shell, binaries.get(name, architecture)?);
         staged.push(copy.with_context(|| format!("cannot copy the binary to {name}"))?);
     }
     let versions: BTreeSet<&str> = staged.iter().map(|binary| binary.version.as_str()).collect();

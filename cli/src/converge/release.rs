@@ -35,7 +35,7 @@ pub(crate) async fn wait(
     args: &RolloutArgs,
     interrupts: &mut Signal,
 ) -> anyhow::Result<WaitOutcome> {
-    let farewell = format!("The cluster continues with release {number}. 'skep releases -p {name}' shows the result.");
+    let detach_message = format!("The cluster continues with release {number}. 'skep releases -p {name}' shows the result.");
     if args.detach {
         let application: Application = client.get(&application_path(name)).await?;
         let id = &application.release(number).with_context(|| format!("application {name} was removed"))?.operation;
@@ -45,13 +45,13 @@ pub(crate) async fn wait(
         return Ok(WaitOutcome::Detached);
     }
     let mut view = ReleaseView::default();
-    let look = async |display: &mut Display| {
+    let poll = async |display: &mut Display| {
         let application =
             client.find(&application_path(name)).await?.with_context(|| format!("application {name} was removed"))?;
         view.show(client, display, &application, number).await;
         result(&application, number)
     };
-    Watcher::with_farewell(farewell).quiet(args.quiet).run_with(interrupts, look).await
+    Watcher::with_detach_message(detach_message).quiet(args.quiet).run_with(interrupts, poll).await
 }
 
 /// Returns the result of a release, or `None` while it or its rollback is being deployed.
@@ -136,7 +136,7 @@ impl ReleaseView {
         }
     }
 
-    /// Shows the service that has failed a release. That can happen between two looks, before its task was seen.
+    /// Shows the service that has failed a release. That can happen between two polls, before its task was seen.
     async fn explain(&mut self, client: &Client, display: &Display, application: &str, failure: &ReleaseFailure) {
         if failure.service.as_ref().is_some_and(|name| self.logged.contains(name)) {
             return;

@@ -10,7 +10,7 @@ use base64::Engine as _;
 use ring::signature::{ED25519, UnparsedPublicKey};
 use tempfile::{NamedTempFile, TempPath};
 
-use super::processor::Processor;
+use super::architecture::Architecture;
 use crate::endpoint::from_environment;
 use crate::file_tree::HashWriter;
 
@@ -48,14 +48,14 @@ impl Release {
         Ok(Self { location: location.trim_end_matches('/').to_owned(), key: key.to_owned() })
     }
 
-    /// Returns a temporary file with the verified binary for a processor.
-    pub(super) fn download(&self, processor: Processor) -> anyhow::Result<TempPath> {
+    /// Returns a temporary file with the verified binary for a CPU architecture.
+    pub(super) fn download(&self, architecture: Architecture) -> anyhow::Result<TempPath> {
         let checksums = fs::read(self.fetch("SHA256SUMS")?)?;
         let signature = fs::read(self.fetch("SHA256SUMS.sig")?)?;
         let is_signed = UnparsedPublicKey::new(&ED25519, &self.key).verify(&checksums, &signature).is_ok();
         ensure!(is_signed, "the signature of SHA256SUMS is wrong: the download may have been changed");
 
-        let name = format!("skep-linux-{}.tar.gz", processor.name());
+        let name = format!("skep-linux-{}.tar.gz", architecture.name());
         let checksums = String::from_utf8_lossy(&checksums);
         let checksum = checksums.lines().find_map(|line| line.strip_suffix(&name)?.strip_suffix("  "));
         let checksum = checksum.with_context(|| format!("the release at {} has no {name}", self.location))?;
@@ -114,25 +114,25 @@ mod tests {
     const FORGE: &str = "echo forged >usr/bin/skep && tar -czf skep-linux-aarch64.tar.gz usr";
 
     /// Publishes a release, changes it with a shell command, and returns the content of the downloaded binary.
-    fn download(change: &str, processor: Processor) -> anyhow::Result<String> {
+    fn download(change: &str, architecture: Architecture) -> anyhow::Result<String> {
         let dir = tempfile::tempdir()?;
         let (script, dist) = (format!("{PUBLISH}{change}"), concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/dist"));
         let output = Command::new("sh").args(["-ec", &script, dist]).current_dir(&dir).output()?;
         assert!(output.status.success(), "{output:?}");
         let release = Release::new(dir.path().to_str().unwrap(), &String::from_utf8(output.stdout)?)?;
-        Ok(fs::read_to_string(release.download(processor)?)?)
+        Ok(fs::read_to_string(release.download(architecture)?)?)
     }
 
     #[test]
     fn only_a_signed_binary_is_used() {
-        assert_eq!(download("", Processor::Arm64).unwrap(), "genuine\n");
-        for (change, processor, want) in [
-            ("", Processor::X86_64, "has no skep-linux-x86_64.tar.gz"),
-            (FORGE, Processor::Arm64, "checksum of skep-linux-aarch64.tar.gz is wrong"),
-            (&format!("{FORGE}; sha256sum skep-* >SHA256SUMS"), Processor::Arm64, "signature of SHA256SUMS is wrong"),
-            ("rm SHA256SUMS.sig", Processor::Arm64, "SHA256SUMS.sig"),
+        assert_eq!(download("", Architecture::Arm64).unwrap(), "genuine\n");
+        for (change, architecture, want) in [
+            ("", Architecture::X86_64, "has no skep-linux-x86_64.tar.gz"),
+            (FORGE, Architecture::Arm64, "checksum of skep-linux-aarch64.tar.gz is wrong"),
+            (&format!("{FORGE}; sha256sum skep-* >SHA256SUMS"), Architecture::Arm64, "signature of SHA256SUMS is wrong"),
+            ("rm SHA256SUMS.sig", Architecture::Arm64, "SHA256SUMS.sig"),
         ] {
-            let error = download(change, processor).unwrap_err().to_string();
+            let error = download(change, architecture).unwrap_err().to_string();
             assert!(error.contains(want), "{change}: {error}");
         }
         assert!(Release::new("https://example.com", "").is_err());

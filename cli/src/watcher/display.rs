@@ -31,7 +31,7 @@ pub(crate) struct Display {
 struct Row {
     bar: ProgressBar,
     text: String,
-    /// Whether the current look has shown this row.
+    /// Whether the current poll has shown this row.
     is_fresh: bool,
 }
 

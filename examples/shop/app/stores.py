@@ -9,7 +9,7 @@ import psycopg2
 import redis
 
 # How long a query waits for the database. A switchover takes a few seconds.
-PATIENCE_SECONDS = 20
+TIMEOUT_SECONDS = 20
 
 # compose.ha.yaml has no Redis.
 queue = redis.Redis.from_url(os.environ["REDIS_URL"]) if "REDIS_URL" in os.environ else None
@@ -22,7 +22,7 @@ def query(statement, *values, repeatable=False):
     if it is `repeatable`, as a read is.
     """
     password = Path("/run/secrets/db_password").read_text().strip()
-    deadline = time.monotonic() + PATIENCE_SECONDS
+    deadline = time.monotonic() + TIMEOUT_SECONDS
     while True:
         is_sent = False
         try:

@@ -47,7 +47,7 @@ pub struct BuildOptions {
     /// Additional lines for `/etc/hosts`, in the form `IP name…`.
     pub hosts: Vec<String>,
     pub limits: ResourceLimits,
-    /// Whether the build gives way to all other containers: its steps run one at a time, get the processors and
+    /// Whether the build gives way to all other containers: its steps run one at a time, get the CPUs and
     /// disks that nothing else needs, and are killed first if the host runs out of memory.
     pub is_background: bool,
     /// Whether the image ends with the releases that use it.

@@ -94,11 +94,11 @@ pub fn dockerfile(text: &str) -> Result<Dockerfile, String> {
         let mut whole = String::new();
         let mut line = first.to_owned();
         loop {
-            let (piece, is_continued) = match line.trim_end().strip_suffix(escape) {
-                Some(piece) => (piece.to_owned(), true),
+            let (part, is_continued) = match line.trim_end().strip_suffix(escape) {
+                Some(part) => (part.to_owned(), true),
                 None => (line.trim_end().to_owned(), false),
             };
-            whole += &piece;
+            whole += &part;
             if !is_continued {
                 break;
             }

@@ -27,8 +27,8 @@ pub struct DigestError(String);
 /// Maximum number of characters of an invalid digest that an error message shows.
 const SHOWN_CHARS_MAX: usize = 100;
 
-/// Computes a [`Digest`] piece by piece. Many servers lack the CPU's SHA instructions, and without them, `ring` is much faster
-/// than `sha2`.
+/// Computes a [`Digest`] incrementally. Many servers lack the CPU's SHA instructions, and without them, `ring` is much
+/// faster than `sha2`.
 #[derive(Clone)]
 pub(crate) struct Sha256(ring::digest::Context);
 

@@ -17,7 +17,7 @@ mod manifest_fetch;
 pub mod mount_points;
 pub mod oci;
 mod partial;
-mod pieces;
+mod chunks;
 pub mod pull;
 pub mod pull_error;
 pub mod push;

@@ -1,4 +1,4 @@
-//! Layers that are being downloaded in pieces. Other nodes can already fetch the received pieces.
+//! Layers that are being downloaded in chunks. Other nodes can already fetch the received chunks.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -9,50 +9,50 @@ use std::sync::{Arc, Mutex, Weak};
 
 use crate::digest::Digest;
 use crate::layer::LayerBlob;
-use crate::pieces::PieceSet;
+use crate::chunks::ChunkSet;
 
 /// The maximum size of a layer archive that nodes share with each other, in bytes.
 pub(crate) const LAYER_LEN_MAX: u64 = 64 << 30;
 
-/// The length of all pieces of a layer except the last one, in bytes.
-pub const PIECE_LEN: u64 = 1 << 20;
+/// The length of all chunks of a layer except the last one, in bytes.
+pub const CHUNK_LEN: u64 = 1 << 20;
 
-/// A layer's archive of which some pieces have been received. The pieces are not verified: only the
+/// A layer's archive of which some chunks have been received. The chunks are not verified: only the
 /// archive as a whole has a digest.
 pub(crate) struct PartialLayer {
     layer: SharedLayer,
     file: File,
-    received: Mutex<PieceSet>,
+    received: Mutex<ChunkSet>,
 }
 
 impl PartialLayer {
     pub(crate) fn create(path: &Path, layer: &SharedLayer) -> io::Result<Self> {
         let file = OpenOptions::new().create_new(true).read(true).write(true).open(path)?;
-        Ok(Self { layer: layer.clone(), file, received: Mutex::new(PieceSet::empty(layer.pieces())) })
+        Ok(Self { layer: layer.clone(), file, received: Mutex::new(ChunkSet::empty(layer.chunks())) })
     }
 
     pub(crate) fn layer(&self) -> &SharedLayer {
         &self.layer
     }
 
-    /// Returns the received pieces.
-    pub(crate) fn received(&self) -> PieceSet {
+    /// Returns the received chunks.
+    pub(crate) fn received(&self) -> ChunkSet {
         self.received.lock().expect("no thread panics while holding the lock").clone()
     }
 
-    /// Discards all pieces.
+    /// Discards all chunks.
     pub(crate) fn clear(&self) {
-        *self.received.lock().expect("no thread panics while holding the lock") = PieceSet::empty(self.layer.pieces());
+        *self.received.lock().expect("no thread panics while holding the lock") = ChunkSet::empty(self.layer.chunks());
     }
 
-    pub(crate) fn write(&self, piece: u32, bytes: &[u8]) -> io::Result<()> {
-        self.file.write_all_at(bytes, u64::from(piece) * PIECE_LEN)?;
-        self.received.lock().expect("no thread panics while holding the lock").insert(piece);
+    pub(crate) fn write(&self, chunk: u32, bytes: &[u8]) -> io::Result<()> {
+        self.file.write_all_at(bytes, u64::from(chunk) * CHUNK_LEN)?;
+        self.received.lock().expect("no thread panics while holding the lock").insert(chunk);
         Ok(())
     }
 
-    pub(crate) fn read(&self, piece: u32) -> io::Result<Vec<u8>> {
-        read_piece(&self.file, &self.layer, piece)
+    pub(crate) fn read(&self, chunk: u32) -> io::Result<Vec<u8>> {
+        read_chunk(&self.file, &self.layer, chunk)
     }
 }
 
@@ -62,10 +62,10 @@ pub(crate) fn is_intact(path: &Path, layer: &SharedLayer) -> io::Result<bool> {
     Ok(found.digest == layer.digest && found.size_bytes == layer.size_bytes)
 }
 
-/// Reads a piece of a layer's archive.
-pub(crate) fn read_piece(archive: &File, layer: &SharedLayer, piece: u32) -> io::Result<Vec<u8>> {
-    let mut bytes = vec![0; layer.piece_len(piece)];
-    archive.read_exact_at(&mut bytes, u64::from(piece) * PIECE_LEN)?;
+/// Reads a chunk of a layer's archive.
+pub(crate) fn read_chunk(archive: &File, layer: &SharedLayer, chunk: u32) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; layer.chunk_len(chunk)];
+    archive.read_exact_at(&mut bytes, u64::from(chunk) * CHUNK_LEN)?;
     Ok(bytes)
 }
 
@@ -87,7 +87,7 @@ impl std::fmt::Debug for PartialLayers {
 }
 
 impl PartialLayers {
-    /// Offers the pieces of a layer to other nodes until the returned guard is dropped.
+    /// Offers the chunks of a layer to other nodes until the returned guard is dropped.
     pub(crate) fn offer(&self, layer: Arc<PartialLayer>) -> OfferGuard<'_> {
         let digest = layer.layer.digest.clone();
         self.lock().layers.insert(digest.clone(), layer);
@@ -141,21 +141,21 @@ pub struct SharedLayer {
 }
 
 impl SharedLayer {
-    /// Returns the number of pieces.
-    pub(crate) fn pieces(&self) -> u32 {
-        u32::try_from(self.size_bytes.min(LAYER_LEN_MAX).div_ceil(PIECE_LEN)).expect("the size is limited")
+    /// Returns the number of chunks.
+    pub(crate) fn chunks(&self) -> u32 {
+        u32::try_from(self.size_bytes.min(LAYER_LEN_MAX).div_ceil(CHUNK_LEN)).expect("the size is limited")
     }
 
-    /// Returns the length of a piece in bytes, or 0 if the layer has no such piece.
-    pub(crate) fn piece_len(&self, piece: u32) -> usize {
-        let len = self.size_bytes.saturating_sub(u64::from(piece) * PIECE_LEN).min(PIECE_LEN);
-        usize::try_from(len).expect("a piece fits into memory")
+    /// Returns the length of a chunk in bytes, or 0 if the layer has no such chunk.
+    pub(crate) fn chunk_len(&self, chunk: u32) -> usize {
+        let len = self.size_bytes.saturating_sub(u64::from(chunk) * CHUNK_LEN).min(CHUNK_LEN);
+        usize::try_from(len).expect("a chunk fits into memory")
     }
 
-    /// Decodes a set of this layer's pieces from a bitmap with one bit per piece. Returns `None` if
-    /// the bitmap's length does not fit the layer's number of pieces.
+    /// Decodes a set of this layer's chunks from a bitmap with one bit per chunk. Returns `None` if
+    /// the bitmap's length does not fit the layer's number of chunks.
     #[must_use]
-    pub fn piece_set(&self, bytes: Vec<u8>) -> Option<PieceSet> {
-        PieceSet::from_bytes(bytes, self.pieces())
+    pub fn chunk_set(&self, bytes: Vec<u8>) -> Option<ChunkSet> {
+        ChunkSet::from_bytes(bytes, self.chunks())
     }
 }

@@ -6,7 +6,7 @@
 //! configuration and all layers. All received data is verified with these digests, so other nodes
 //! need not be trusted.
 //!
-//! Layers are transferred in pieces. A node fetches pieces from several other nodes in parallel,
+//! Layers are transferred in chunks. A node fetches chunks from several other nodes in parallel,
 //! including nodes that are still downloading the same layer.
 
 pub mod directory;
@@ -28,9 +28,9 @@ use crate::digest::Digest;
 use crate::incoming::IncomingLayer;
 use crate::manifest_fetch::select_variant;
 use crate::oci::{Descriptor, ImageManifest, ManifestContent, ManifestOrIndex};
-use crate::partial::{LAYER_LEN_MAX, PartialLayer, PartialLayers, read_piece};
-pub use crate::partial::{PIECE_LEN, SharedLayer};
-pub use crate::pieces::PieceSet;
+use crate::partial::{LAYER_LEN_MAX, PartialLayer, PartialLayers, read_chunk};
+pub use crate::partial::{CHUNK_LEN, SharedLayer};
+pub use crate::chunks::ChunkSet;
 use crate::platform::Platform;
 use crate::pull::ImageTransfer;
 use crate::pull_error::PullError;
@@ -48,12 +48,12 @@ const FAILURES_SHOWN_MAX: usize = 3;
 /// on that node.
 pub const DOCUMENTS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The reply to a request for a piece of a layer.
+/// The reply to a request for a chunk of a layer.
 #[derive(Debug)]
-pub struct LayerPiece {
-    /// The pieces that the node has.
-    pub available: PieceSet,
-    /// The requested piece. `None` if the node does not have it, or is too busy to send it.
+pub struct LayerChunk {
+    /// The chunks that the node has.
+    pub available: ChunkSet,
+    /// The requested chunk. `None` if the node does not have it, or is too busy to send it.
     pub data: Option<Vec<u8>>,
 }
 
@@ -65,8 +65,8 @@ pub trait ImagePeer: Send + Sync {
     /// Requests the index, manifests and configurations of an image from the peer.
     fn documents<'a>(&'a self, image: &'a Digest) -> BoxFuture<'a, Result<ManifestsAndConfigs, String>>;
 
-    /// Requests a piece of a layer. If `number` is `None`, only asks which pieces the peer has.
-    fn piece<'a>(&'a self, layer: &'a SharedLayer, number: Option<u32>) -> BoxFuture<'a, Result<LayerPiece, String>>;
+    /// Requests a chunk of a layer. If `number` is `None`, only asks which chunks the peer has.
+    fn chunk<'a>(&'a self, layer: &'a SharedLayer, number: Option<u32>) -> BoxFuture<'a, Result<LayerChunk, String>>;
 }
 
 /// An image to fetch from other nodes.
@@ -249,18 +249,18 @@ async fn fetch_documents(pull: &PeerPull<'_>, digest: &Digest) -> Result<Verifie
     })
 }
 
-/// Answers another node's request for a piece of a layer: returns which pieces this host has, and
-/// the data of piece `number` if it is one of them. Blocks the thread while reading from disk.
+/// Answers another node's request for a chunk of a layer: returns which chunks this host has, and
+/// the data of chunk `number` if it is one of them. Blocks the thread while reading from disk.
 ///
 /// `image` is the digest of the image that the node may fetch. Other layers count as missing.
-pub fn shared_piece(
+pub fn shared_chunk(
     store: &ImageStore,
     partial_layers: &PartialLayers,
     image: &Digest,
     layer: &SharedLayer,
     number: Option<u32>,
-) -> io::Result<LayerPiece> {
-    let missing = || Ok(LayerPiece { available: PieceSet::empty(layer.pieces()), data: None });
+) -> io::Result<LayerChunk> {
+    let missing = || Ok(LayerChunk { available: ChunkSet::empty(layer.chunks()), data: None });
     let lists_layer = |document: &Vec<u8>| {
         let manifest = serde_json::from_slice::<ImageManifest>(document);
         manifest.is_ok_and(|manifest| manifest.layers.iter().any(|listed| listed.digest == layer.digest))
@@ -272,14 +272,14 @@ pub fn shared_piece(
         blob.digest == layer.digest && blob.size_bytes == layer.size_bytes && blob.size_bytes <= LAYER_LEN_MAX
     };
     if let Some((path, _)) = store.blob(&layer.diff_id).filter(|(_, blob)| is_same(blob)) {
-        let number = number.filter(|&number| number < layer.pieces());
-        let data = number.map(|number| read_piece(&File::open(path)?, layer, number)).transpose()?;
-        return Ok(LayerPiece { available: PieceSet::full(layer.pieces()), data });
+        let number = number.filter(|&number| number < layer.chunks());
+        let data = number.map(|number| read_chunk(&File::open(path)?, layer, number)).transpose()?;
+        return Ok(LayerChunk { available: ChunkSet::full(layer.chunks()), data });
     }
     let Some(partial) = partial_layers.get(layer) else { return missing() };
     let available = partial.received();
     let data = number.filter(|&number| available.contains(number)).map(|number| partial.read(number)).transpose()?;
-    Ok(LayerPiece { available, data })
+    Ok(LayerChunk { available, data })
 }
 
 #[cfg(test)]

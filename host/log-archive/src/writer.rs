@@ -90,7 +90,7 @@ impl Writer {
         }
     }
 
-    /// Takes a piece of output. The next [`flush`](Self::flush) writes its complete lines.
+    /// Takes a chunk of output. The next [`flush`](Self::flush) writes its complete lines.
     pub fn add(&mut self, is_stderr: bool, bytes: &[u8], at: Millis) {
         let (lines, rest) = bytes.split_at(memchr::memrchr(b'\n', bytes).map_or(0, |index| index + 1));
         let mut partial = std::mem::take(&mut self.partial[usize::from(is_stderr)]);

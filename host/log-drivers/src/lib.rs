@@ -99,7 +99,7 @@ impl LogWriter {
         self
     }
 
-    /// Processes a piece of output. Complete lines are written immediately.
+    /// Processes a chunk of output. Complete lines are written immediately.
     pub fn write(&mut self, stream: Stream, bytes: &[u8], at: Timestamp) -> io::Result<()> {
         if let Some(archive) = &mut self.archive {
             archive.add(stream == Stream::Stderr, bytes, at.into());
@@ -163,8 +163,8 @@ impl LogWriter {
     }
 }
 
-/// Returns the position of a piece in a split line, or `None` if the line is complete. `last_part` is the
-/// position of the previous piece.
+/// Returns the position of a part in a split line, or `None` if the line is complete. `last_part` is the
+/// position of the previous part.
 fn next_part(last_part: &mut Option<LinePart>, chunk: &[u8]) -> Option<LinePart> {
     let continues = !chunk.ends_with(b"\n") && chunk.len() >= LINE_LEN_MAX;
     let part = match *last_part {
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_of_a_long_line_are_numbered() {
+    fn parts_of_a_long_line_are_numbered() {
         let (mut last_part, long) = (None, vec![b'x'; LINE_LEN_MAX]);
         let mut next = |chunk: &[u8]| next_part(&mut last_part, chunk).map(|part| (part.ordinal, part.is_last));
         assert_eq!(next(b"short\n"), None);

@@ -40,8 +40,8 @@ pub fn check(template: &str) -> Result<(), TemplateError> {
 }
 
 fn nodes(template: &str) -> anyhow::Result<Vec<Node>> {
-    let pieces = pieces(template)?;
-    let (nodes, end) = parse(&mut pieces.as_slice(), 0)?;
+    let segments = segments(template)?;
+    let (nodes, end) = parse(&mut segments.as_slice(), 0)?;
     ensure!(end.is_none(), "{{{{{}}}}} without a matching if, with or range", end.unwrap_or_default());
     Ok(nodes)
 }
@@ -61,13 +61,13 @@ pub fn render_with(template: &str, value: &Value, functions: Functions<'_>) -> R
 
 /// A part of a template: literal text, or the content of `{{…}}`.
 #[derive(Debug, Clone, PartialEq)]
-enum Piece {
+enum Segment {
     Text(String),
     Action(String),
 }
 
-fn pieces(template: &str) -> anyhow::Result<Vec<Piece>> {
-    let mut pieces = Vec::new();
+fn segments(template: &str) -> anyhow::Result<Vec<Segment>> {
+    let mut segments = Vec::new();
     let mut rest = template;
     let mut trim = false;
     loop {
@@ -77,19 +77,19 @@ fn pieces(template: &str) -> anyhow::Result<Vec<Piece>> {
             text = text.trim_start().to_owned();
         }
         let Some(after) = after else {
-            pieces.push(Piece::Text(text));
-            return Ok(pieces);
+            segments.push(Segment::Text(text));
+            return Ok(segments);
         };
         let (action, after) = after.split_once("}}").context("{{ without }}")?;
         if let Some(own) = action.strip_prefix("- ") {
-            pieces.push(Piece::Text(text.trim_end().to_owned()));
-            pieces.push(Piece::Action(own.to_owned()));
+            segments.push(Segment::Text(text.trim_end().to_owned()));
+            segments.push(Segment::Action(own.to_owned()));
         } else {
-            pieces.push(Piece::Text(text));
-            pieces.push(Piece::Action(action.to_owned()));
+            segments.push(Segment::Text(text));
+            segments.push(Segment::Action(action.to_owned()));
         }
         trim = action.ends_with(" -");
-        if let (true, Some(Piece::Action(action))) = (trim, pieces.last_mut()) {
+        if let (true, Some(Segment::Action(action))) = (trim, segments.last_mut()) {
             action.truncate(action.len() - 2);
         }
         rest = after;
@@ -115,17 +115,17 @@ enum Node {
 }
 
 /// Parses until the next `end` or `else` of the surrounding block, and also returns that action.
-fn parse(rest: &mut &[Piece], depth: usize) -> anyhow::Result<(Vec<Node>, Option<String>)> {
+fn parse(rest: &mut &[Segment], depth: usize) -> anyhow::Result<(Vec<Node>, Option<String>)> {
     ensure!(depth < DEPTH_MAX, "the template is nested too deeply");
     let mut nodes = Vec::new();
-    while let Some((piece, after)) = rest.split_first() {
+    while let Some((segment, after)) = rest.split_first() {
         *rest = after;
-        let action = match piece {
-            Piece::Text(text) => {
+        let action = match segment {
+            Segment::Text(text) => {
                 nodes.push(Node::Text(text.clone()));
                 continue;
             }
-            Piece::Action(action) => action.trim(),
+            Segment::Action(action) => action.trim(),
         };
         let (word, more) = action.split_once(char::is_whitespace).unwrap_or((action, ""));
         match word {
@@ -147,7 +147,7 @@ fn parse(rest: &mut &[Piece], depth: usize) -> anyhow::Result<(Vec<Node>, Option
     Ok((nodes, None))
 }
 
-fn parse_block(word: &str, head: &str, rest: &mut &[Piece], depth: usize) -> anyhow::Result<Node> {
+fn parse_block(word: &str, head: &str, rest: &mut &[Segment], depth: usize) -> anyhow::Result<Node> {
     let (names, _, text) = split_assignment(head);
     let names = names.into_iter().map(str::to_owned).collect();
     let pipeline = parse_pipeline(text)?;

@@ -1,7 +1,7 @@
 //! Files, directory trees and mounts of one host.
 //!
 //! Images, volumes and containers can contain files of any kind, with any name and depth. These
-//! functions handle all such files, unlike their counterparts in the standard library.
+//! functions handle all such files, unlike their equivalents in the standard library.
 
 pub mod bind;
 pub mod btrfs;

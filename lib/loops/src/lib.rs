@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The default time without a successful round after which a busy loop is stuck. Single failures are normal.
-const PATIENCE: Duration = Duration::from_secs(60);
+const PROGRESS_DEADLINE: Duration = Duration::from_secs(60);
 
 /// The loops of one runner.
 #[derive(Clone, Debug, Default)]
@@ -29,7 +29,7 @@ impl Loops {
     /// Returns the handle for a loop. `name` must be unique, and completes the words "the work on".
     #[must_use]
     pub fn add(&self, name: &'static str) -> Loop {
-        Loop { all: self.clone(), name, patience: PATIENCE }
+        Loop { all: self.clone(), name, progress_deadline: PROGRESS_DEADLINE }
     }
 
     /// Returns the names of the loops that are stuck, each with the reason. Logs those that are new.
@@ -56,14 +56,14 @@ impl Loops {
 pub struct Loop {
     all: Loops,
     name: &'static str,
-    patience: Duration,
+    progress_deadline: Duration,
 }
 
 impl Loop {
     /// Allows rounds that are longer, or further apart, than a minute.
     #[must_use]
-    pub const fn with_patience(mut self, patience: Duration) -> Self {
-        self.patience = patience;
+    pub const fn with_progress_deadline(mut self, progress_deadline: Duration) -> Self {
+        self.progress_deadline = progress_deadline;
         self
     }
 
@@ -92,7 +92,7 @@ impl Loop {
     }
 
     fn record_attempt(&self, error: Option<String>) {
-        let first = Attempts { deadline: Instant::now() + self.patience, last_error: None, is_logged: false };
+        let first = Attempts { deadline: Instant::now() + self.progress_deadline, last_error: None, is_logged: false };
         let mut all = self.all.lock();
         let attempts = all.entry(self.name).or_insert(first);
         if error.is_some() {
@@ -127,11 +127,11 @@ mod tests {
         tokio::spawn(async move { hanging.step(std::future::pending::<()>()).await });
         tokio::spawn(async move { crashed.step(async { panic!("a bug") }).await });
 
-        tokio::time::sleep(PATIENCE / 2).await;
+        tokio::time::sleep(PROGRESS_DEADLINE / 2).await;
         recovered.step(async {}).await;
         failing.round(async { Err::<(), _>("too large") }).await;
         assert!(loops.stuck().is_empty());
-        tokio::time::sleep(PATIENCE / 2).await;
+        tokio::time::sleep(PROGRESS_DEADLINE / 2).await;
         assert_eq!(Vec::from_iter(loops.stuck().into_values()), ["it has crashed", "too large", "a step does not end"]);
     }
 }

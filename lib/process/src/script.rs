@@ -156,12 +156,12 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(30);
+    const TIMEOUT: Duration = Duration::from_secs(30);
 
     #[tokio::test]
     async fn script_gets_its_arguments_a_clean_environment_and_no_input() {
         let script = b"#! /usr/bin/env sh\ncat; printf '%s|' \"$@\" \"$GIVEN\" \"${CARGO:-}\"; readlink \"$0\"";
-        let output = run(script, &["a b", "-c"], &[("GIVEN", "yes")], PATIENCE).await.unwrap();
+        let output = run(script, &["a b", "-c"], &[("GIVEN", "yes")], TIMEOUT).await.unwrap();
         assert_eq!(output, "a b|-c|yes||/memfd:script (deleted)\n");
     }
 
@@ -176,7 +176,7 @@ mod tests {
             ("#!/bin/sh -e\nfalse\ntrue", "(exit status: 1)"),
             ("#!/bin/sh\nyes", "printed more than"),
         ] {
-            let error = run(script.as_bytes(), &[], &[], PATIENCE).await.unwrap_err().to_string();
+            let error = run(script.as_bytes(), &[], &[], TIMEOUT).await.unwrap_err().to_string();
             assert!(error.contains(message), "{script:?}: {error}");
         }
     }
@@ -192,7 +192,7 @@ mod tests {
             // The child keeps the pipe open for as long as it lives.
             let script =
                 b"#!/bin/sh\necho waiting >&2; (echo; exec timeout --foreground 60 tail -f /dev/null) >$1 & wait";
-            let timeout = if is_dropped { PATIENCE } else { Duration::from_secs(2) };
+            let timeout = if is_dropped { TIMEOUT } else { Duration::from_secs(2) };
             let task = tokio::spawn(async move { run(script, &[path.to_str().unwrap()], &[], timeout).await });
             pipe.read_u8().await.unwrap();
             if is_dropped {
@@ -201,7 +201,7 @@ mod tests {
                 let error = task.await.unwrap().unwrap_err();
                 assert_eq!(error.to_string(), "the script did not finish within 2s: waiting");
             }
-            tokio::time::timeout(PATIENCE, pipe.read_to_end(&mut Vec::new())).await.unwrap().unwrap();
+            tokio::time::timeout(TIMEOUT, pipe.read_to_end(&mut Vec::new())).await.unwrap().unwrap();
         }
     }
 }

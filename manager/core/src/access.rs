@@ -215,7 +215,7 @@ pub fn check_change(tables: &Tables, user: &User, owner: Owner, subject: &str) -
     }
     // The next attempt would meet whatever a deployer has left there.
     if application.preview().is_some_and(|preview| matches!(preview.data, PreviewData::Failed(_))) {
-        return Err(format!("{name} has not got its data: run 'skep preview up' again"));
+        return Err(format!("{name} has not received its data: run 'skep preview up' again"));
     }
     if application.trust == Trust::Confined {
         return Ok(());

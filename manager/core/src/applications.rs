@@ -9,7 +9,7 @@
 //! - `versions` keeps the versions of secrets and configs.
 //! - `services` changes the services of an application to match a spec.
 //! - [`rollout`] decides when a release has succeeded or failed.
-//! - `probation` finds the services that crash soon after their release has succeeded.
+//! - `monitoring` finds the services that crash soon after their release has succeeded.
 //! - [`failing_requests`] compares the requests after a release with those before it.
 //! - `removal` removes an application with its networks, secrets and configs.
 //! - `temporary` creates an isolated copy of an application, and removes it.
@@ -31,7 +31,7 @@ pub mod image_check;
 mod predecessors;
 pub(crate) mod preview_deployment;
 pub mod previews;
-mod probation;
+mod monitoring;
 pub(crate) mod removal;
 mod request;
 pub(crate) mod rollback;

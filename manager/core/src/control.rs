@@ -308,7 +308,8 @@ pub enum Command {
         source: GitSourceId,
         report: GitReport,
     },
-    /// Reports the recent requests of the services whose release is on probation. Sent by the leader's own daemon.
+    /// Reports the recent requests of the services whose release is in its monitoring window. Sent by the leader's own
+    /// daemon.
     ReportRequests {
         samples: std::collections::BTreeMap<ServiceId, Vec<RequestSample>>,
     },

@@ -18,5 +18,5 @@ pub(crate) mod node;
 pub mod node_removal;
 pub mod quorum;
 pub mod reboots;
-pub mod restrictions;
+pub mod taints;
 pub mod trust;

@@ -116,9 +116,9 @@ fn current(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Pr
         );
         problems.push(problem.with_remedy(Remedy::run("Check the receiver", format!("skep alert test {name}"))));
     }
-    for adoption in tables.adoptions.iter().filter(|adoption| !adoption.obstacle.is_empty()) {
+    for adoption in tables.adoptions.iter().filter(|adoption| !adoption.blocker.is_empty()) {
         let name = &adoption.application;
-        let problem = Problem::new(&adoption.obstacle).about(
+        let problem = Problem::new(&adoption.blocker).about(
             ProblemSubject::Cluster,
             ProblemKind::Adoption(name.clone()),
             format!("the move of {name} between Docker and Skep waits"),

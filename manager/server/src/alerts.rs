@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 use crate::manager::Manager;
 
-/// The range of the time between two looks at the problems. It is a tenth of the shortest delay.
+/// The range of the time between two checks of the problems. It is a tenth of the shortest delay.
 const CHECK_INTERVALS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
 /// The longest time before a failed message is sent again.
 const RETRY_DELAY: Duration = Duration::from_secs(30);

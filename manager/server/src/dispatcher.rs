@@ -250,10 +250,10 @@ impl Dispatcher {
             for (id, deadline) in overdue {
                 // A node that is out of service already counts as down, but has kept some tasks and its address. Now that
                 // it is silent, turn it into an ordinary node that is down.
-                if let Some(node) = tables.nodes.get(*id).filter(|node| node.restrictions.is_out_of_service) {
+                if let Some(node) = tables.nodes.get(*id).filter(|node| node.taints.is_out_of_service) {
                     // Reset `since`: its tasks have written data until now, and a failover computes its loss from that.
                     let status = NodeStatus { since: now, keeps_tasks_until: now.plus(delay), ..node.status.clone() };
-                    transaction.update(Node { restrictions: Default::default(), status, ..Node::clone(node) });
+                    transaction.update(Node { taints: Default::default(), status, ..Node::clone(node) });
                 }
                 let Some(node) = tables.nodes.get(*id).filter(|node| node.status.state != NodeState::Down) else {
                     continue;
@@ -515,7 +515,7 @@ impl Dispatcher {
 
             let addr = host.addr.to_string();
             let since = if node.status.state == NodeState::Ready { node.status.since } else { now };
-            let status = if node.restrictions.is_out_of_service {
+            let status = if node.taints.is_out_of_service {
                 NodeStatus { addr, ..node.status.clone() }
             } else {
                 NodeStatus { state: NodeState::Ready, addr, since, ..NodeStatus::default() }
@@ -594,7 +594,7 @@ impl Dispatcher {
         // A node with an open session can still be marked as down, if a slow `mark_down` finished
         // after the session began. End the session, because only a new one marks the node as ready
         // again. A node that is out of service keeps its session, to stop its tasks and to keep its proxy up to date.
-        if current.is_none() || (node.status.state == NodeState::Down && !node.restrictions.is_out_of_service) {
+        if current.is_none() || (node.status.state == NodeState::Down && !node.taints.is_out_of_service) {
             return Err(Status::aborted("the node was marked as down: start a new session"));
         }
         self.extend_deadline(id, session, sent.period);

@@ -11,7 +11,7 @@ use skep_loops::Loops;
 use skep_manager_core::access::ownership;
 use skep_manager_core::applications::{adoptions, backup_tests, previews, rollout};
 use skep_manager_core::control;
-use skep_manager_core::nodes::{cluster_version, drain, managers, node_removal, reboots, restrictions};
+use skep_manager_core::nodes::{cluster_version, drain, managers, node_removal, reboots, taints};
 use skep_manager_core::outcome::ControlError;
 use skep_manager_core::plan::entry_limits::{ACTIONS_PER_ENTRY_MAX, ENTRY_LEN_MAX};
 use skep_manager_core::plan::wakeup::NextWakeup;
@@ -137,7 +137,7 @@ async fn restrict_nodes(store: &Store) -> Result<Next, ControlError> {
         return Ok(Next::Change(None));
     }
     let written = store.update(|tables| {
-        let transaction = skep_raft_store::compute(|| restrictions::plan(tables, now()));
+        let transaction = skep_raft_store::compute(|| taints::plan(tables, now()));
         let next = if transaction.is_empty() { Next::After(CONDITION_INTERVAL) } else { Next::Now };
         Ok((transaction, next))
     });

@@ -159,7 +159,7 @@ impl Recovery {
                         report.applications.push(application.name.clone());
                     }
                     last.push(
-                        Application { rollout: None, probations: Vec::new(), ..Arc::unwrap_or_clone(application) }
+                        Application { rollout: None, monitoring_windows: Vec::new(), ..Arc::unwrap_or_clone(application) }
                             .into(),
                     );
                 }

@@ -159,10 +159,10 @@ fn route_is_never_easier_to_reach_than_through_traefik() {
         (&[uses, ("middlewares.m.basicauth.users", "ann:$apr1$a$b")], "", "basic_auth: m-users"),
         (&[uses, ("middlewares.m.ipallowlist.sourcerange", "10.0.0.0/8")], "", "allow: - 10.0.0.0/8"),
         (&www, "", "- a.com:80 - host: www.a.com redirect: a.com"),
-        (&[uses, ("middlewares.m.forwardauth.address", "http://sso")], "", "forwardauth.address has no counterpart"),
+        (&[uses, ("middlewares.m.forwardauth.address", "http://sso")], "", "forwardauth.address has no equivalent"),
         (&[("routers.web.middlewares", "sso@file")], "", "cannot find the middleware sso@file"),
         (&[], "--entrypoints.https.http.middlewares=sso@file", "cannot find the middleware sso@file"),
-        (&[("routers.web.tls.options", "mtls@file")], "", "tls.options has no counterpart"),
+        (&[("routers.web.tls.options", "mtls@file")], "", "tls.options has no equivalent"),
         (&[("routers.web.entrypoints", "vpn")], "", "the entry point vpn is not public"),
         (&[], "--providers.docker.exposedByDefault=false", "none of its services has a router"),
     ];

@@ -225,7 +225,7 @@ impl<'a> Traefik<'a> {
             ["enable", "docker.", "swarm.", "constraint-label", "http."].iter().any(|it| key.starts_with(it))
         };
         if let Some(key) = labels.keys().find(|key| !is_known(key)) {
-            bail!("traefik.{key} has no counterpart");
+            bail!("traefik.{key} has no equivalent");
         }
         let mut found: BTreeMap<String, Vec<Translated>> = BTreeMap::new();
         let routers = labels.groups("http.routers");
@@ -268,7 +268,7 @@ impl<'a> Traefik<'a> {
                 || key.starts_with("observability.")
         };
         if let Some(key) = router.keys().find(|key| !is_known(key)) {
-            bail!("{key} has no counterpart");
+            bail!("{key} has no equivalent");
         }
         let addresses = rule::parse(router.get("rule").context("it has no rule")?)?;
         let own_tls = router
@@ -366,7 +366,7 @@ fn set_backend(route: &mut Route, member: &Member<'_>, labels: &Settings, router
                 skep_compose::routes::DEFAULT_STICKY_COOKIE.clone_into(&mut route.sticky_cookie);
             }
             (key, _) if key.starts_with("sticky") || key.starts_with("healthcheck.") => {}
-            _ => bail!("{key} has no counterpart"),
+            _ => bail!("{key} has no equivalent"),
         }
     }
     if route.port == 0 {

@@ -75,7 +75,7 @@ pub struct Adoption {
     pub application: String,
     pub phase: AdoptionPhase,
     /// The reason why the phase cannot end yet.
-    pub obstacle: String,
+    pub blocker: String,
     /// The reason why the application goes back to Docker, or why it could not.
     pub error: Option<String>,
     /// The time at which Docker stopped the application.

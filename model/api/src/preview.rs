@@ -43,7 +43,7 @@ pub struct Preview {
     pub omissions: Vec<String>,
     /// The time of the backups on which it has started.
     pub backup_time: Option<Timestamp>,
-    /// The reason why it has not got that data.
+    /// The reason why it has not received that data.
     pub data_error: Option<String>,
     /// The reason why the cluster has stopped it.
     pub stop_reason: Option<String>,

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use skep_model::port::PortConfig;
-use skep_model::service::{EndpointSpec, UpdateObstacle, UpdateState};
+use skep_model::service::{EndpointSpec, UpdateBlocker, UpdateState};
 use skep_model::{ServiceSpec, Timestamp};
 
 use crate::{Version, null_if_empty};
@@ -69,7 +69,7 @@ pub struct UpdateStatus {
     pub message: String,
     /// Not part of Docker's API.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub obstacle: Option<UpdateObstacle>,
+    pub blocker: Option<UpdateBlocker>,
 }
 
 /// The current run of a job.
@@ -134,7 +134,7 @@ impl From<&skep_model::Service> for Service {
                 started_at: status.started_at,
                 completed_at: status.completed_at,
                 message: status.message.clone(),
-                obstacle: status.obstacle,
+                blocker: status.blocker,
             }),
             job_status: service.job_status.map(|status| JobStatus {
                 job_iteration: Version { index: status.iteration },

@@ -36,7 +36,7 @@ pub struct Adoption {
     /// The highest number that a step has had.
     pub last_step: u32,
     /// The reason why the phase cannot end yet. May contain text from a node.
-    pub obstacle: String,
+    pub blocker: String,
     /// The reason why the application goes back to Docker, or why it could not. `None` if the user has asked for that.
     pub error: Option<String>,
     /// The time at which Docker's containers began to stop.

@@ -21,7 +21,7 @@ pub struct AlertReceiver {
     pub open: BTreeMap<ProblemKey, OpenAlert>,
     /// The reason why the last message could not be sent. `None` if it was sent.
     pub error: Option<String>,
-    /// The events that the receiver has not got yet, oldest first. An event, such as a rollback, is sent
+    /// The events that the receiver has not received yet, oldest first. An event, such as a rollback, is sent
     /// once and has no end.
     pub events: Vec<Problem>,
 }

@@ -34,8 +34,8 @@ ids! {
 pub const RELEASES_MAX: usize = 10;
 /// The default for [`Rollout::timeout`].
 pub const TIMEOUT_DEFAULT: Nanos = Nanos::from_secs(300);
-/// The length of a [`Probation`].
-pub const PROBATION_PERIOD: Duration = Duration::from_secs(300);
+/// The length of a [`MonitoringWindow`].
+pub const MONITORING_PERIOD: Duration = Duration::from_secs(300);
 
 /// A group of services that are deployed and rolled back together, and the owner of their objects. It exists
 /// while it has any object, release or deployer.
@@ -53,7 +53,7 @@ pub struct Application {
     /// `None` once the services have reached the current release, or the cluster has given up.
     pub rollout: Option<Rollout>,
     /// The releases that have succeeded recently, oldest first.
-    pub probations: Vec<Probation>,
+    pub monitoring_windows: Vec<MonitoringWindow>,
     /// Present until the tasks of a removed application have stopped. Its networks, secrets and configs are
     /// deleted then.
     pub removal: Option<Removal>,
@@ -89,7 +89,7 @@ impl Application {
             grants: Grants::default(),
             current: 0,
             rollout: None,
-            probations: Vec::new(),
+            monitoring_windows: Vec::new(),
             removal: None,
             project_id: String::new(),
             backup_tests: BackupTests::default(),
@@ -205,7 +205,7 @@ pub struct Removal {
 
 /// The time after a successful rollout in which crashes or failing requests still fail the release.
 #[derive(Clone, Debug, PartialEq, Extensible)]
-pub struct Probation {
+pub struct MonitoringWindow {
     /// The number of the release.
     pub release: u64,
     pub started_at: Timestamp,

@@ -1,4 +1,4 @@
-//! The faults that a node finds in itself, and the restrictions that the leader derives from them (ADR 91).
+//! The faults that a node finds in itself, and the taints that the leader derives from them (ADR 91).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,7 +50,7 @@ pub struct Condition {
     pub cause: String,
     /// Further facts, such as the largest users of the disk.
     pub evidence: Vec<String>,
-    /// Whether the test passes again, but not yet for long enough. The leader then keeps its restrictions, and adds none.
+    /// Whether the test passes again, but not yet for long enough. The leader then keeps its taints, and adds none.
     pub is_recovering: bool,
     /// For [`ConditionKind::Tunnels`], some of the nodes that do not answer.
     pub peers: BTreeSet<NodeId>,
@@ -73,7 +73,7 @@ impl Condition {
 
 /// The work that the leader withholds from a node because of its conditions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
-pub struct Restrictions {
+pub struct Taints {
     /// Whether the node only gets the new tasks that fit nowhere else.
     pub is_last_resort: bool,
     /// Whether DNS, the floating address and load balancers should send visitors to other nodes.

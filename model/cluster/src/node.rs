@@ -7,7 +7,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
 
-use crate::condition::{Conditions, Restrictions};
+use crate::condition::{Conditions, Taints};
 use crate::id::{NodeId, ServiceId, TaskId};
 use crate::managed_volume::{CopyId, CopyReport, CopyState, VolumeCopy};
 use crate::meta::Meta;
@@ -480,7 +480,7 @@ pub struct Node {
     #[serde(skip)]
     pub reboot: Option<Box<NodeReboot>>,
     #[serde(skip)]
-    pub restrictions: Restrictions,
+    pub taints: Taints,
     #[serde(skip)]
     pub trust: NodeTrust,
 }
@@ -502,7 +502,7 @@ impl Node {
             takes_standby_copies: false,
             public_addresses: BTreeSet::new(),
             reboot: None,
-            restrictions: Restrictions::default(),
+            taints: Taints::default(),
             trust: NodeTrust::default(),
         }
     }
@@ -564,7 +564,7 @@ impl Node {
     /// Returns whether a task on this node must be treated as lost.
     #[must_use]
     pub fn is_down_for(&self, task: TaskId) -> bool {
-        self.status.state == NodeState::Down && !self.restrictions.kept_tasks.contains(&task)
+        self.status.state == NodeState::Down && !self.taints.kept_tasks.contains(&task)
     }
 
     /// Returns whether `skep node reboot` has taken the node out of service.

@@ -35,7 +35,7 @@ pub struct Operation {
     /// The time at which that phase began, or at which the operation ended.
     pub since: Timestamp,
     /// The time after which a phase is a problem. `None` if the kind has its own time limits.
-    pub patience: Option<Nanos>,
+    pub progress_deadline: Option<Nanos>,
     /// The resources that the operation holds, or asks for while it is queued.
     pub claims: BTreeMap<Resource, Claim>,
     pub priority: Priority,
@@ -66,7 +66,7 @@ impl Operation {
             state: OperationState::Running,
             progress: String::new(),
             since,
-            patience: None,
+            progress_deadline: None,
             claims: BTreeMap::new(),
             priority: Priority::Routine,
             yields_to: None,
@@ -114,7 +114,7 @@ impl Operation {
     #[must_use]
     pub fn stalled_for(&self, now: Timestamp) -> Option<Duration> {
         let age = now.since(self.since);
-        self.patience.filter(|patience| !self.has_ended() && age >= patience.duration()).map(|_| age)
+        self.progress_deadline.filter(|deadline| !self.has_ended() && age >= deadline.duration()).map(|_| age)
     }
 }
 

@@ -142,7 +142,7 @@ pub fn application_name(original: &str, name: &str) -> String {
 
 /// Returns the name that an object of `original` has in the application `copy`.
 #[must_use]
-pub fn counterpart(original: &str, copy: &str, name: &str) -> String {
+pub fn clone_name(original: &str, copy: &str, name: &str) -> String {
     let own = name.strip_prefix(original).and_then(|rest| rest.strip_prefix('_'));
     format!("{copy}_{}", own.unwrap_or(name))
 }

@@ -83,7 +83,7 @@ pub struct ScalingStatus {
     pub last_change: Option<String>,
     pub changed_at: Timestamp,
     /// The reason why the service does not have the number of replicas that it needs.
-    pub obstacle: Option<String>,
+    pub blocker: Option<String>,
 }
 
 /// How near a task is to a client. Nearer values are lower.

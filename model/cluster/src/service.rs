@@ -212,7 +212,7 @@ pub struct UpdateStatus {
     pub completed_at: Option<Timestamp>,
     pub message: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub obstacle: Option<UpdateObstacle>,
+    pub blocker: Option<UpdateBlocker>,
     /// Whether `failure_action: rollback` started this rollback. If so, `previous_spec` holds the failed spec.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_automatic_rollback: bool,
@@ -221,7 +221,7 @@ pub struct UpdateStatus {
 /// A reason why an update has not replaced all tasks that its [`UpdateState`] does not show.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Extensible, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum UpdateObstacle {
+pub enum UpdateBlocker {
     /// The update of a global service waits for a paused node.
     PausedNode,
     /// A rebalancing has ended early, because too many of the moved tasks failed.

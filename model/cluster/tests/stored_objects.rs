@@ -133,7 +133,7 @@ fn node() -> Node {
         takes_standby_copies: false,
         public_addresses: BTreeSet::new(),
         reboot: None,
-        restrictions: Default::default(),
+        taints: Default::default(),
         trust: Default::default(),
     }
 }
@@ -159,7 +159,7 @@ fn service() -> Service {
             started_at: Timestamp::from_nanos(3),
             completed_at: Some(Timestamp::from_nanos(4)),
             message: "paused".into(),
-            obstacle: None,
+            blocker: None,
             is_automatic_rollback: false,
         }),
         job_status: Some(JobStatus { iteration: 2, last_execution: Timestamp::from_nanos(5) }),

@@ -14,7 +14,7 @@ use skep_api_types::payload::PayloadSpec;
 use skep_api_types::volume::VolumeCreate;
 use skep_model::container::{Driver, MountKind, VolumeOptions};
 use skep_model::name::{fit_network_name, fit_object_name, scoped_service_name};
-use skep_model::preview::counterpart;
+use skep_model::preview::clone_name;
 use skep_model::{SecretBytes, ServiceMode};
 
 use self::payload_sources::{COMMAND_KEY, PayloadKind};
@@ -368,7 +368,7 @@ impl ComposeContext<'_> {
         if is_shared || name.starts_with(&self.scoped_name("")) {
             return Ok((name, is_shared && is_external));
         }
-        Ok((counterpart(&self.variant.original, self.stack, &name), false))
+        Ok((clone_name(&self.variant.original, self.stack, &name), false))
     }
 
     fn written_name_of(&self, key: &str, keys: &mut YamlMapReader<'_>) -> anyhow::Result<(String, bool)> {

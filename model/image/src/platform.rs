@@ -76,7 +76,7 @@ impl Platform {
     /// Returns how well an image for the platform `offered` fits this platform: 0 is best, and
     /// `None` means that the image cannot run here.
     ///
-    /// Processors can run images for older variants of their architecture. `amd64` also runs `386`,
+    /// CPUs can run images for older variants of their architecture. `amd64` also runs `386`,
     /// and `arm64` also runs `arm`. If `offered` has no operating system or no architecture, the
     /// result is 1000: the image may still run, but any known match is preferred.
     #[must_use]

@@ -35,7 +35,7 @@ pub enum Key {
     TunnelKey([u8; 16]),
     /// The nodes that have the manager role, or are still members of the Raft group.
     Manager,
-    /// The nodes that have conditions or restrictions.
+    /// The nodes that have conditions or taints.
     Impaired,
     /// The nodes that have never connected.
     Unconnected,
@@ -57,8 +57,8 @@ pub enum Key {
     Routes,
     /// The services that are scaled automatically.
     Autoscaled,
-    /// The applications that are being deployed or removed, or have a release on probation. Also the services that are being
-    /// updated, and the operations that have not ended.
+    /// The applications that are being deployed or removed, or have a release in its monitoring window. Also the
+    /// services that are being updated, and the operations that have not ended.
     Changing,
     /// The applications that exist for a test of backups, or have a schedule for such tests.
     Testing,
@@ -136,7 +136,7 @@ impl Indexed for Node {
             (self.role() == NodeRole::Manager, Key::Manager),
             (!self.has_connected(), Key::Unconnected),
             (is_leaving, Key::Leaving),
-            (!description.conditions.is_empty() || self.restrictions != Default::default(), Key::Impaired),
+            (!description.conditions.is_empty() || self.taints != Default::default(), Key::Impaired),
             (self.reboot.is_some(), Key::Reboot),
             (has_volumes, Key::Volumes),
         ]);
@@ -174,7 +174,7 @@ impl Indexed for ManagedVolume {
 
 impl Indexed for Application {
     fn keys(&self) -> Vec<Key> {
-        let is_changing = self.removal.is_some() || self.rollout.is_some() || !self.probations.is_empty();
+        let is_changing = self.removal.is_some() || self.rollout.is_some() || !self.monitoring_windows.is_empty();
         let is_testing = self.test_run().is_some() || self.backup_tests.scheduled.is_some();
         those_that_apply([
             (is_changing, Key::Changing),

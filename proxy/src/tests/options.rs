@@ -104,8 +104,8 @@ async fn large_bodies_are_refused() {
 async fn silent_clients_and_tasks_time_out() {
     let task = ManualTask::new().await;
     let short = Some(Nanos(100_000_000));
-    let impatient = Route { response_timeout: short, ..plain("b.test", task.port) };
-    let proxy = TestProxy::start([Route { idle_timeout: short, ..plain("a.test", task.port) }, impatient]).await;
+    let with_response_timeout = Route { response_timeout: short, ..plain("b.test", task.port) };
+    let proxy = TestProxy::start([Route { idle_timeout: short, ..plain("a.test", task.port) }, with_response_timeout]).await;
 
     let mut client = proxy.send("GET / HTTP/1.1|Host: a.test||").await;
     let (mut server, _) = task.accept().await;
@@ -144,7 +144,7 @@ async fn sticky_cookie_keeps_a_client_with_its_task() {
 }
 
 #[tokio::test]
-async fn compressed_response_arrives_piece_by_piece() {
+async fn compressed_response_arrives_chunk_by_chunk() {
     let task = ManualTask::new().await;
     let mut proxy = TestProxy::start([Route { port: task.port, compress: true, ..Route::at("a.test") }]).await;
     proxy.issue("a.test").await;

@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 
 /// The interval of the checks whether this node has become a manager.
 const ROLE_INTERVAL: Duration = Duration::from_millis(500);
-/// The patience with loops that wait for other hosts, one after the other, or that copy much data.
+/// The progress deadline of loops that wait for other hosts, one after the other, or that copy much data.
 const SLOW: Duration = Duration::from_secs(30 * 60);
 
 /// Runs all loops until the daemon stops.
@@ -24,7 +24,7 @@ pub(crate) async fn run(daemon: Arc<DaemonState>, loops: Loops) {
     skep_git::leader::remove_leftovers(&daemon);
     let mut tasks = JoinSet::new();
     tasks.spawn(metrics::collect(daemon.clone(), loops.add("metrics")));
-    tasks.spawn(archive::maintain(daemon.clone(), loops.add("old logs").with_patience(SLOW)));
+    tasks.spawn(archive::maintain(daemon.clone(), loops.add("old logs").with_progress_deadline(SLOW)));
     tasks.spawn(archive::recorder::run(daemon.clone(), loops.add("the log of requests")));
     // The first commits of a new manager come before this runner has seen it.
     tasks.spawn(history::record(daemon.clone(), loops.add("the history")));
@@ -52,7 +52,7 @@ async fn follow_role(daemon: Arc<DaemonState>, loops: Loops) {
             tokio::select! {
                 () = until_replaced => {}
                 () = manager.follow_conditions(daemon.swarm.conditions()) => {}
-                () = alerts::run(manager.clone(), &mut own_alerts, loops.add("alerts").with_patience(SLOW)) => {}
+                () = alerts::run(manager.clone(), &mut own_alerts, loops.add("alerts").with_progress_deadline(SLOW)) => {}
             }
         }
         tokio::time::sleep(ROLE_INTERVAL).await;
@@ -60,7 +60,7 @@ async fn follow_role(daemon: Arc<DaemonState>, loops: Loops) {
 }
 
 async fn run_as_manager(daemon: &Arc<DaemonState>, manager: &Manager, loops: &Loops) {
-    let slow = |name| loops.add(name).with_patience(SLOW);
+    let slow = |name| loops.add(name).with_progress_deadline(SLOW);
     let images = Arc::new(cleanup::ended::UsedImages::default());
     let mut tasks = JoinSet::new();
 
@@ -79,7 +79,7 @@ async fn run_as_leader(
     images: &Arc<cleanup::ended::UsedImages>,
     loops: Loops,
 ) {
-    let slow = |name| loops.add(name).with_patience(SLOW);
+    let slow = |name| loops.add(name).with_progress_deadline(SLOW);
     let mut tasks = JoinSet::new();
     tasks.spawn(history::record_election(daemon.clone(), manager.clone()));
     tasks.spawn(skep_git::leader::run(daemon.clone(), manager.clone(), loops.add("repositories")));

@@ -166,7 +166,7 @@ impl AttachOptions {
         response
     }
 
-    /// Converts a piece of output for the client. Returns `None` if the client did not ask for this
+    /// Converts a chunk of output for the client. Returns `None` if the client did not ask for this
     /// stream.
     fn outgoing(&self, source: LogSource, bytes: Vec<u8>) -> Option<Bytes> {
         let wanted = match source {

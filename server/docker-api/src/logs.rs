@@ -74,7 +74,7 @@ impl LogParams {
     }
 }
 
-/// Returns a piece of output as a frame: an eight-byte header with the stream and length, followed
+/// Returns a chunk of output as a frame: an eight-byte header with the stream and length, followed
 /// by the data.
 pub(crate) fn stream_frame(source: LogSource, bytes: &[u8]) -> Bytes {
     let stream = match source {

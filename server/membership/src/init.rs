@@ -122,7 +122,7 @@ impl Swarm {
             takes_standby_copies: false,
             public_addresses: BTreeSet::new(),
             reboot: None,
-            restrictions: Default::default(),
+            taints: Default::default(),
             trust: Default::default(),
         };
         Ok(NewCluster { identity, state, cluster, first, restored: None })

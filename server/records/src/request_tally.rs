@@ -20,7 +20,7 @@ const PAGES_MAX: usize = 1000;
 /// A request hangs if it waits this long for a task.
 const HANG_TIME: Duration = Duration::from_secs(10);
 /// It also hangs if its client gives up after it has waited this long.
-const PATIENCE_MIN: Duration = Duration::from_millis(900);
+const ABANDONED_WAIT_MIN: Duration = Duration::from_millis(900);
 /// The status in the record of a request whose client has given up.
 const CLIENT_CLOSED_REQUEST: u16 = 499;
 
@@ -130,7 +130,7 @@ impl ServiceTally {
         let page = page(record);
         match record.status {
             500.. => Some(true),
-            CLIENT_CLOSED_REQUEST => (wait >= PATIENCE_MIN && !self.slow.contains(page)).then_some(true),
+            CLIENT_CLOSED_REQUEST => (wait >= ABANDONED_WAIT_MIN && !self.slow.contains(page)).then_some(true),
             404 if is_start_page(record) && self.working.contains(page) => Some(true),
             400.. => None,
             _ if !record.is_from_task => None,

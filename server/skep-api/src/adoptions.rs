@@ -71,7 +71,7 @@ pub(super) async fn plan(
 ) -> Result<Json<api::AdoptionPlan>, ApiError> {
     let tables = state.swarm.manager().await?.read().await?;
     let request = read_request(&state, &caller, &tables, name, &body).await?;
-    let adoptions::AdoptionPreview { copies, warnings, deployed } = adoptions::preview(&tables, &request, now())?;
+    let adoptions::AdoptionPlan { copies, warnings, deployed } = adoptions::dry_run(&tables, &request, now())?;
     let forecasts = tokio::task::spawn_blocking(move || deployed.forecast()).await.map_err(ApiError::internal)?;
     let problems = forecasts.into_iter().map(|(name, forecast)| (name, forecast.problem));
     let problems = problems.filter(|(_, problem)| !problem.is_empty()).collect();
@@ -110,7 +110,7 @@ pub(super) async fn list(state: State) -> Result<Json<Vec<api::Adoption>>, ApiEr
             operation: skep_manager_core::operations::adoption_id(adoption).to_string(),
             application: adoption.application.clone(),
             phase: adoption.phase,
-            obstacle: adoption.obstacle.clone(),
+            blocker: adoption.blocker.clone(),
             error: adoption.error.clone(),
             stopped_at: adoption.stopped_at,
             downtime: adoption.downtime,

@@ -39,7 +39,7 @@ async fn ask<T: DeserializeOwned>(
     path: &str,
     request: &impl Serialize,
 ) -> Result<T, String> {
-    if node.status.state == NodeState::Down && !node.restrictions.is_out_of_service {
+    if node.status.state == NodeState::Down && !node.taints.is_out_of_service {
         return Err("the node is down: see 'skep why'".to_owned());
     }
     let body = Body::from(serde_json::to_vec(request).map_err(|error| error.to_string())?);

@@ -14,7 +14,7 @@ const CHUNK_LEN: usize = 256 << 10;
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub(crate) struct ClientQuery {
-    /// The client's processor, as `uname -m` prints it. If the binary is for another one, the status is 404.
+    /// The client's CPU architecture, as `uname -m` prints it. If the binary is for another one, the status is 404.
     arch: String,
 }
 

@@ -48,10 +48,10 @@ pub(crate) async fn plan(state: State, body: JsonBody) -> Result<Json<api::Reboo
     let tables = manager.read().await?;
     let quorum = manager.quorum().await;
     let ids = select(&tables, &quorum, manager.node(), &request)?;
-    let preview = compute(|| reboots::preview(&tables, &quorum, &ids, &request.options, now()))?;
-    let nodes = preview.nodes.into_iter().zip(ids);
+    let plan = compute(|| reboots::dry_run(&tables, &quorum, &ids, &request.options, now()))?;
+    let nodes = plan.nodes.into_iter().zip(ids);
     let nodes = nodes.map(|((node, effects), id)| api::PlannedReboot { node, is_local: id == manager.node(), effects });
-    Ok(Json(api::RebootPlan { nodes: nodes.collect(), warnings: preview.warnings }))
+    Ok(Json(api::RebootPlan { nodes: nodes.collect(), warnings: plan.warnings }))
 }
 
 pub(crate) async fn start(state: State, caller: Caller, body: JsonBody) -> Result<Json<Started>, ApiError> {

@@ -12,7 +12,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use quinn::{Connection, RecvStream, SendStream};
 use skep_images::digest::Digest;
-use skep_images::sharing::{DOCUMENTS_LEN_MAX, ImagePeer, LayerPiece, PIECE_LEN, SharedLayer};
+use skep_images::sharing::{DOCUMENTS_LEN_MAX, ImagePeer, LayerChunk, CHUNK_LEN, SharedLayer};
 use skep_images::store::ManifestsAndConfigs;
 use skep_manager::authorization::Permission;
 use skep_manager_core::nodes::images::{ImageSource, image_sources};
@@ -34,12 +34,12 @@ const REQUEST_LEN_MAX: usize = 8 << 10;
 const REPLY_LEN_MAX: usize = 64 << 10;
 /// The maximum number of connections to this node: from one other node, and in total.
 const CONNECTIONS_MAX: (usize, usize) = (4, 4096);
-/// The maximum number of layer pieces that are sent at the same time: to one node, and in total.
+/// The maximum number of layer chunks that are sent at the same time: to one node, and in total.
 /// Each takes 1 MiB of memory.
 ///
-/// The limits are low so that each piece gets more bandwidth and arrives sooner. The receiving node
-/// can then pass the piece on to other nodes earlier.
-const PIECES_MAX: (usize, usize) = (3, 4);
+/// The limits are low so that each chunk gets more bandwidth and arrives sooner. The receiving node
+/// can then pass the chunk on to other nodes earlier.
+const CHUNKS_MAX: (usize, usize) = (3, 4);
 /// The maximum number of replies to [`ImageRequest::Documents`] that are sent at the same time.
 /// Further requests wait. Each connection gets one reply at a time, so that a single node cannot
 /// reach the limit.
@@ -56,9 +56,9 @@ enum ImageRequest {
     Sources { image: String },
     /// Asks for the JSON documents (index, manifest and config) of the ticket's image.
     Documents { ticket: ImageTicket },
-    /// Asks for one 1 MiB piece of a layer, and for the list of pieces that the node has. If
+    /// Asks for one 1 MiB chunk of a layer, and for the list of chunks that the node has. If
     /// `number` is `None`, only asks for the list. See [`SharedLayer`].
-    Piece { ticket: ImageTicket, diff_id: String, digest: String, size_bytes: u64, number: Option<u32> },
+    Chunk { ticket: ImageTicket, diff_id: String, digest: String, size_bytes: u64, number: Option<u32> },
 }
 
 #[derive(Default, Extensible)]
@@ -73,10 +73,10 @@ struct DocumentsReply {
     is_unpublished: bool,
 }
 
-/// The reply to a request for a piece. `available` is the set of pieces that the node has. If
-/// `has_data` is true, the next frame contains the requested piece.
+/// The reply to a request for a chunk. `available` is the set of chunks that the node has. If
+/// `has_data` is true, the next frame contains the requested chunk.
 #[derive(Extensible)]
-struct PieceReply {
+struct ChunkReply {
     available: Vec<u8>,
     has_data: bool,
 }
@@ -84,7 +84,7 @@ struct PieceReply {
 /// The state of image transfers: limits for uploads, and open connections for downloads.
 pub(super) struct ImageTraffic {
     connections: Arc<PerNodeLimit>,
-    pieces: Arc<PerNodeLimit>,
+    chunks: Arc<PerNodeLimit>,
     documents: Semaphore,
     rate_limiter: RateLimiter,
     /// The clients for the nodes from which this node fetches images. All pulls from the same node
@@ -96,7 +96,7 @@ impl Default for ImageTraffic {
     fn default() -> Self {
         Self {
             connections: PerNodeLimit::new(CONNECTIONS_MAX.0, CONNECTIONS_MAX.1),
-            pieces: PerNodeLimit::new(PIECES_MAX.0, PIECES_MAX.1),
+            chunks: PerNodeLimit::new(CHUNKS_MAX.0, CHUNKS_MAX.1),
             documents: Semaphore::new(DOCUMENTS_MAX),
             rate_limiter: RateLimiter::default(),
             peers: Mutex::default(),
@@ -160,16 +160,16 @@ impl BulkEndpoint {
                 }
                 write_frame(send, &encoding::encode(&DocumentsReply { documents, is_unpublished })).await?;
             }
-            ImageRequest::Piece { ticket, diff_id, digest, size_bytes, number } => {
+            ImageRequest::Chunk { ticket, diff_id, digest, size_bytes, number } => {
                 let image = self.allowed_image(&peer, ticket)?;
                 let layer = SharedLayer { diff_id: diff_id.parse()?, digest: digest.parse()?, size_bytes };
-                // If too many pieces are being sent, only return the list of pieces, without data.
-                let permit = self.images.pieces.acquire(peer.node());
+                // If too many chunks are being sent, only return the list of chunks, without data.
+                let permit = self.images.chunks.acquire(peer.node());
                 let engine = self.engine.clone();
                 let number = number.filter(|_| permit.is_some());
-                let LayerPiece { available, data } =
-                    tokio::task::spawn_blocking(move || engine.images().shared_piece(&image, &layer, number)).await??;
-                let reply = PieceReply { available: available.as_bytes().to_vec(), has_data: data.is_some() };
+                let LayerChunk { available, data } =
+                    tokio::task::spawn_blocking(move || engine.images().shared_chunk(&image, &layer, number)).await??;
+                let reply = ChunkReply { available: available.as_bytes().to_vec(), has_data: data.is_some() };
                 write_frame(send, &encoding::encode(&reply)).await?;
                 if let Some(data) = data {
                     self.images
@@ -177,8 +177,8 @@ impl BulkEndpoint {
                         .wait(data.len(), self.engine.images().transfer().image_upload_rate())
                         .await;
                     write_frame(send, &data).await?;
-                    // So far, the piece is only in the send buffer. Keep the permit until the peer
-                    // has received the piece, so that `PIECES_MAX` limits the buffered pieces too.
+                    // So far, the chunk is only in the send buffer. Keep the permit until the peer
+                    // has received the chunk, so that `CHUNKS_MAX` limits the buffered chunks too.
                     send.finish()?;
                     send.stopped().await?;
                     return Ok(());
@@ -305,20 +305,20 @@ impl NodePeer {
         Ok(ManifestsAndConfigs { documents, is_unpublished })
     }
 
-    async fn request_piece(&self, layer: &SharedLayer, number: Option<u32>) -> anyhow::Result<LayerPiece> {
+    async fn request_chunk(&self, layer: &SharedLayer, number: Option<u32>) -> anyhow::Result<LayerChunk> {
         let SharedLayer { diff_id, digest, size_bytes } = layer;
         let diff_id = diff_id.to_string();
         let digest = digest.to_string();
         let request =
-            ImageRequest::Piece { ticket: self.ticket.clone(), diff_id, digest, size_bytes: *size_bytes, number };
+            ImageRequest::Chunk { ticket: self.ticket.clone(), diff_id, digest, size_bytes: *size_bytes, number };
         let mut recv = self.connection.request(&request).await?;
-        let reply: PieceReply = encoding::decode(&read_frame(&mut recv, REPLY_LEN_MAX).await?)?;
-        let available = layer.piece_set(reply.available).context("the list of pieces has a wrong length")?;
+        let reply: ChunkReply = encoding::decode(&read_frame(&mut recv, REPLY_LEN_MAX).await?)?;
+        let available = layer.chunk_set(reply.available).context("the list of chunks has a wrong length")?;
         let data = match reply.has_data {
-            true => Some(read_frame(&mut recv, usize::try_from(PIECE_LEN)?).await?),
+            true => Some(read_frame(&mut recv, usize::try_from(CHUNK_LEN)?).await?),
             false => None,
         };
-        Ok(LayerPiece { available, data })
+        Ok(LayerChunk { available, data })
     }
 }
 
@@ -331,7 +331,7 @@ impl ImagePeer for NodePeer {
         self.request_documents().map(|reply| reply.map_err(|error| format!("{error:#}"))).boxed()
     }
 
-    fn piece<'a>(&'a self, layer: &'a SharedLayer, number: Option<u32>) -> BoxFuture<'a, Result<LayerPiece, String>> {
-        self.request_piece(layer, number).map(|reply| reply.map_err(|error| format!("{error:#}"))).boxed()
+    fn chunk<'a>(&'a self, layer: &'a SharedLayer, number: Option<u32>) -> BoxFuture<'a, Result<LayerChunk, String>> {
+        self.request_chunk(layer, number).map(|reply| reply.map_err(|error| format!("{error:#}"))).boxed()
     }
 }

@@ -4,7 +4,7 @@
 //! - Streams between any two nodes, for copies of volumes and for backups.
 //! - Streams from the nodes that serve routes to the dashboard of a manager.
 //! - Raft snapshots from manager to manager, in this file.
-//! - Pieces of images between all nodes.
+//! - Chunks of images between all nodes.
 //!
 //! In the last two, each request uses its own bidirectional stream, which carries frames with a
 //! length prefix. The first frame contains the request. The data follows in further frames.

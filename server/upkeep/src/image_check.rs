@@ -21,7 +21,7 @@ use skep_model::user::Principal;
 use skep_model::{Service, with_causes};
 use skep_raft_store::Tables;
 
-/// How often the leader looks whether a check is due.
+/// How often the leader tests whether a check is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The time for all requests about one service.
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -13,7 +13,7 @@ const NODES: u8 = 10;
 /// Number of layers in the image, which has 1 GB in total.
 const LAYERS: usize = 20;
 const LAYER_LEN: usize = 50 << 20;
-/// The bandwidth of each node's link. Without a limit, the processors of this machine, which all nodes
+/// The bandwidth of each node's link. Without a limit, the CPUs of this machine, which all nodes
 /// share, would decide the result.
 const BANDWIDTH: &str = "200mbit";
 

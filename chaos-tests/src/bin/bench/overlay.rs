@@ -176,7 +176,7 @@ pub(crate) fn round_trip_times(client: &str, server: &str, addr: &str) -> Vec<Du
     times
 }
 
-/// Returns the CPU time that all processors have used since boot, in seconds.
+/// Returns the CPU time that all CPUs have used since boot, in seconds.
 pub(crate) fn busy_seconds() -> f64 {
     let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
     let line = stat.lines().next().unwrap_or_default();

@@ -183,7 +183,7 @@ impl LargeCluster {
         let (seconds, cpu) = self.measure(|| std::thread::sleep(Duration::from_secs(25)));
         show("at rest: share of a core (managers, workers)", format!("{:.1?} %", cpu.map(|it| it / seconds * 100.0)));
         let leader = self.leader(1) - 1;
-        record("the leader at rest: processor", SKEP, cpu[leader] / seconds * 100.0, Unit::PercentOfCore);
+        record("the leader at rest: CPU", SKEP, cpu[leader] / seconds * 100.0, Unit::PercentOfCore);
         record("the leader at rest: memory", SKEP, self.megabytes()[leader] * 1e6, Unit::Bytes);
     }
 

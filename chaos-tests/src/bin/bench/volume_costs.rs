@@ -110,7 +110,7 @@ impl Bench {
         for _ in 0..count {
             let before = self.standby_field("DataTime");
             wait_until("the standby copy is updated", COPY_TIMEOUT, || {
-                // The client would compete with the copy for the processors.
+                // The client would compete with the copy for the CPUs.
                 std::thread::sleep(Duration::from_millis(500));
                 (self.standby_field("DataTime") != before, String::new())
             });

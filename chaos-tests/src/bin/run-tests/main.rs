@@ -48,7 +48,7 @@ async fn main() -> anyhow::Result<ExitCode> {
     let durations = recorded_durations()?;
     tests.sort_by_key(|test| Reverse(durations.get(&test.name).copied()));
 
-    // The stories of `make test` only use Skep's own client.
+    // The end-to-end tests of `make test` only use Skep's own client.
     if tests.iter().any(|test| test.name.starts_with(SYSTEM_TESTS) && tiers.tier_of(&test.name) != Tier::Test) {
         print_docker_versions();
     }

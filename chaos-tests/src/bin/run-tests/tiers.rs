@@ -31,7 +31,7 @@ pub(crate) enum Mode {
     Shared,
     /// Only tests in the background run at the same time.
     Alone,
-    /// The test only computes, and gets the processor time that the others leave.
+    /// The test only computes, and gets the CPU time that the others leave.
     Background,
 }
 

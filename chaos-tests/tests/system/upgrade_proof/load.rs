@@ -25,7 +25,7 @@ impl<'a> Load<'a> {
         Self { cluster, orders: Writes::default(), configs: Writes::default() }
     }
 
-    pub(super) fn during(&self, story: impl FnOnce()) {
+    pub(super) fn during(&self, scenario: impl FnOnce()) {
         std::thread::scope(|scope| {
             // The clients stop when these senders are dropped, also by a panic.
             let mut senders = Vec::new();
@@ -40,7 +40,7 @@ impl<'a> Load<'a> {
                     .spawn(move || self.configs.repeat(node, CONFIG_INTERVAL, &stop, |name| create_config(node, name)));
             }
             self.await_calm();
-            story();
+            scenario();
         });
     }
 

@@ -19,7 +19,7 @@ struct WorkloadRow {
     nodes: String,
     state: String,
     brings: String,
-    obstacles: Vec<String>,
+    blockers: Vec<String>,
 }
 
 pub(super) async fn print(client: &Client, format: &OutputArg) -> anyhow::Result<()> {
@@ -29,7 +29,7 @@ pub(super) async fn print(client: &Client, format: &OutputArg) -> anyhow::Result
     survey.unknown.iter().for_each(print_warning);
 
     let mut rows = Vec::new();
-    let mut obstacles = Vec::new();
+    let mut all_blockers = Vec::new();
     for workload in survey.fleet.workloads() {
         let members: Vec<&Member<'_>> = workload.members.iter().collect();
         let is_own = |it: &&Adoption| members.iter().flat_map(|member| member.ids()).any(|id| it.parts.contains(id));
@@ -49,7 +49,7 @@ pub(super) async fn print(client: &Client, format: &OutputArg) -> anyhow::Result
         };
         let (needs, blockers) =
             if adoption.is_some() { Default::default() } else { needs(&survey.fleet, &workload, &members) };
-        obstacles.extend(blockers.iter().map(|text| format!("{}: {text}", workload.name)));
+        all_blockers.extend(blockers.iter().map(|text| format!("{}: {text}", workload.name)));
         let hosts: Vec<&str> = workload.hosts().iter().map(|host| host.name.as_str()).collect();
         rows.push(WorkloadRow {
             name: workload.name.clone(),
@@ -57,7 +57,7 @@ pub(super) async fn print(client: &Client, format: &OutputArg) -> anyhow::Result
             nodes: hosts.join(", "),
             state,
             brings: needs,
-            obstacles: blockers,
+            blockers,
         });
     }
     let columns = [("Name", "NAME"), ("Kind", "KIND"), ("Nodes", "NODES"), ("State", "STATE"), ("Brings", "BRINGS")];
@@ -69,11 +69,11 @@ pub(super) async fn print(client: &Client, format: &OutputArg) -> anyhow::Result
     } else {
         format.list().print(&columns, &rows)?;
     }
-    print_section("Before these can move:", obstacles)?;
+    print_section("Before these can move:", all_blockers)?;
 
     let describe = |adoption: &Adoption| {
         let text =
-            adoption.error.clone().or_else(|| Some(adoption.obstacle.clone()).filter(|text| !text.is_empty()))?;
+            adoption.error.clone().or_else(|| Some(adoption.blocker.clone()).filter(|text| !text.is_empty()))?;
         Some(format!("{} ({}): {text}", adoption.application, watch::state(adoption.phase)))
     };
     print_section("Problems of earlier moves:", adoptions.iter().filter_map(describe))?;

@@ -65,8 +65,8 @@ async fn follow(client: &Client, name: &str, id: &str) -> anyhow::Result<Adoptio
                 text,
                 Amount::Bytes { done: progress.done_bytes, total: progress.total_bytes },
             );
-            if !adoption.obstacle.is_empty() {
-                display.show("obstacle", &format!("  waiting: {}", adoption.obstacle));
+            if !adoption.blocker.is_empty() {
+                display.show("blocker", &format!("  waiting: {}", adoption.blocker));
             }
             if adoption.phase == AdoptionPhase::Starting
                 && let Some(application) = client.find::<Application>(&application_path(name)).await?

@@ -73,7 +73,7 @@ async fn wait(client: &Client, quiet: bool) -> anyhow::Result<()> {
                 Amount::Count { done: total - progress.pending as u64, total },
             );
             if !progress.blocked_by.is_empty() {
-                display.show("obstacle", &progress.blocked_by);
+                display.show("blocker", &progress.blocked_by);
             }
             Ok((progress.pending == 0 && !progress.in_progress).then_some(()))
         })

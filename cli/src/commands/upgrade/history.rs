@@ -1,7 +1,7 @@
 //! Finds out which nodes an upgrade has reached, so that a rollback only changes those.
 //!
-//! The binaries of one version differ between processors, so their digests alone cannot tell. Before an upgrade changes
-//! anything, it therefore records on each node which binary it replaces with which.
+//! The binaries of one version differ between CPU architectures, so their digests alone cannot tell. Before an upgrade
+//! changes anything, it therefore records on each node which binary it replaces with which.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +26,7 @@ pub(super) struct History {
     new: Option<String>,
 }
 
-/// The version of a binary, which is the same for all processors where an upgrade has recorded it.
+/// The version of a binary, which is the same for all CPU architectures where an upgrade has recorded it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Version<'a> {
     Old,
@@ -92,7 +92,7 @@ pub(super) fn needs_rollback<'a>(nodes: &'a [History]) -> anyhow::Result<Vec<boo
 mod tests {
     use super::*;
 
-    /// Each node has its current and its previous binary, and the record. The letter is the processor.
+    /// Each node has its current and its previous binary, and the record. The letter is the CPU architecture.
     #[track_caller]
     fn check(nodes: &[&str], want: Option<&[bool]>) {
         let nodes: Vec<History> = nodes.iter().copied().map(History::parse).collect();

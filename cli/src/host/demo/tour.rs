@@ -1,4 +1,4 @@
-//! The story that `skep demo` tells: a deployment, a service on three hosts, a bad release, a lost leader and the
+//! The tour of `skep demo`: a deployment, a service on three hosts, a bad release, a lost leader and the
 //! dashboard.
 
 use std::io::{IsTerminal as _, Write as _};

@@ -35,7 +35,7 @@ impl AttachedStreams {
 pub struct OutputReader(OwnedReadHalf);
 
 impl OutputReader {
-    /// Returns the next piece of output, or `None` at its end. This is not cancel-safe: a cancelled
+    /// Returns the next chunk of output, or `None` at its end. This is not cancel-safe: a cancelled
     /// call may lose output.
     pub async fn next(&mut self) -> Option<(Stream, Vec<u8>)> {
         let mut header = [0; 8];

@@ -163,7 +163,7 @@ impl Cgroup {
         apply(&self.reader(id)?, limits)
     }
 
-    /// Gives the cgroup the lowest weights for processors and disks that the kernel has.
+    /// Gives the cgroup the lowest weights for CPUs and disks that the kernel has.
     pub(crate) fn lower_weights(&self) {
         // Any other process preempts those of an idle cgroup at once (Linux 5.15).
         let files = [

@@ -123,7 +123,7 @@ pub struct ContainerConfig {
     pub exposed_ports: Vec<String>,
     /// The parent cgroup. Empty means the engine's default.
     pub cgroup_parent: String,
-    /// Whether the container only gets the processors and disks that nothing else needs.
+    /// Whether the container only gets the CPUs and disks that nothing else needs.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_background: bool,
     /// The time between the stop signal and SIGKILL, unless the stop request sets its own. `None`

@@ -419,7 +419,7 @@ mod tests {
             StdioRelay::new(fds, Some(listener), None).unwrap().run(&end_read, None, &|| (), &|| ()).unwrap();
         });
         first.write_all(&frame(FrameKind::Input, b"que")).unwrap();
-        // Frames may arrive in pieces.
+        // Frames may arrive in chunks.
         let frames = [frame(FrameKind::Input, b"stion"), frame(FrameKind::EndOfInput, b"")].concat();
         for chunk in frames.chunks(3) {
             first.write_all(chunk).unwrap();

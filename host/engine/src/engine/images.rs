@@ -21,7 +21,7 @@ use skep_images::keyed_mutex::KeyedMutex;
 use skep_images::manifest::OciDocument;
 use skep_images::pull::{ImageTransfer, PullProgress, RegistryConfig, ResolvedImage};
 use skep_images::push::{self, PushResult};
-use skep_images::sharing::{self, LayerPiece, PeerPull, SharedLayer};
+use skep_images::sharing::{self, LayerChunk, PeerPull, SharedLayer};
 use skep_images::store::{ConfigBlob, HistoryEntry, Image, ImageRemovalResult, ImageStore, ManifestsAndConfigs};
 use skep_images::{
     Platform, Recipient, familiar, normalize, normalize_new_tag, package_url, platform, repository, short_id,
@@ -750,12 +750,12 @@ impl Images {
         self.store.documents(image)
     }
 
-    /// Answers another node's request for a piece of a layer. The result lists the pieces that this
-    /// host has, and contains the data of piece `number` if it is among them. If `number` is
+    /// Answers another node's request for a chunk of a layer. The result lists the chunks that this
+    /// host has, and contains the data of chunk `number` if it is among them. If `number` is
     /// `None`, only the list is returned. Layers that do not belong to `image` count as missing.
     /// Performs blocking I/O.
-    pub fn shared_piece(&self, image: &Digest, layer: &SharedLayer, number: Option<u32>) -> io::Result<LayerPiece> {
-        sharing::shared_piece(&self.store, &self.transfer.partial_layers, image, layer, number)
+    pub fn shared_chunk(&self, image: &Digest, layer: &SharedLayer, number: Option<u32>) -> io::Result<LayerChunk> {
+        sharing::shared_chunk(&self.store, &self.transfer.partial_layers, image, layer, number)
     }
 
     /// Asks the registry in an image's name for its digest, whatever this host has.

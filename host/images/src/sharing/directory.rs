@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 
-use super::{ImagePeer, LayerPiece, PieceSet, SharedLayer, VerifiedDocuments};
+use super::{ImagePeer, LayerChunk, ChunkSet, SharedLayer, VerifiedDocuments};
 use crate::digest::Digest;
-use crate::partial::read_piece;
+use crate::partial::read_chunk;
 use crate::store::{ImageStore, ManifestsAndConfigs};
 
 /// Links the archives of an image's layers into `dir`. Returns the image's documents and the names
@@ -49,15 +49,15 @@ impl ImagePeer for DirectoryPeer {
         std::future::ready(Ok(self.documents.clone())).boxed()
     }
 
-    fn piece<'a>(&'a self, layer: &'a SharedLayer, number: Option<u32>) -> BoxFuture<'a, Result<LayerPiece, String>> {
+    fn chunk<'a>(&'a self, layer: &'a SharedLayer, number: Option<u32>) -> BoxFuture<'a, Result<LayerChunk, String>> {
         let path = self.dir.join(layer.digest.hex());
         let layer = layer.clone();
         let read = move || {
             let archive = File::open(path)?;
-            let data = number.map(|number| read_piece(&archive, &layer, number)).transpose()?;
-            io::Result::Ok(LayerPiece { available: PieceSet::full(layer.pieces()), data })
+            let data = number.map(|number| read_chunk(&archive, &layer, number)).transpose()?;
+            io::Result::Ok(LayerChunk { available: ChunkSet::full(layer.chunks()), data })
         };
         let read = tokio::task::spawn_blocking(read).map(|joined| joined.map_err(io::Error::other).flatten());
-        read.map(|piece| piece.map_err(|error| error.to_string())).boxed()
+        read.map(|chunk| chunk.map_err(|error| error.to_string())).boxed()
     }
 }

@@ -9,13 +9,13 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout};
 
-use super::{ImagePeer, LayerPiece};
+use super::{ImagePeer, LayerChunk};
 use crate::partial::{PartialLayer, is_intact};
-use crate::pieces::{PieceRequest, PieceScheduler, RequestOutcome};
+use crate::chunks::{ChunkRequest, ChunkScheduler, RequestOutcome};
 
-/// A request for a piece fails after this time.
-const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
-/// A download fails if no piece arrives for this long.
+/// A request for a chunk fails after this time.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+/// A download fails if no chunk arrives for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(70);
 /// Interval for checking whether new requests can be sent while no reply arrives.
 const SCHEDULING_INTERVAL: Duration = Duration::from_millis(50);
@@ -36,14 +36,14 @@ pub(super) struct LayerDownload<'a> {
     /// The path of the file that `partial` writes.
     pub(super) archive: &'a Path,
     pub(super) partial: Arc<PartialLayer>,
-    /// Called with the length of each received piece.
+    /// Called with the length of each received chunk.
     pub(super) on_received: &'a (dyn Fn(u64) + Sync),
 }
 
 impl LayerDownload<'_> {
     /// Downloads the archive and verifies its digest.
     ///
-    /// Single pieces have no digests, so a damaged archive does not show which peer sent wrong
+    /// Single chunks have no digests, so a damaged archive does not show which peer sent wrong
     /// data. In that case, downloads the whole archive again from one peer after another until a
     /// copy is intact.
     pub(super) async fn run(&self, peers: &[Arc<dyn ImagePeer>]) -> Result<(), LayerError> {
@@ -54,7 +54,7 @@ impl LayerDownload<'_> {
         }
         tracing::warn!(layer = %digest, "a downloaded layer has the wrong digest: retrying with one node at a time");
         for peer in peers {
-            let (_, reply) = self.query_peer(&**peer, PieceRequest { peer: 0, piece: None }).await;
+            let (_, reply) = self.query_peer(&**peer, ChunkRequest { peer: 0, chunk: None }).await;
             if !reply.is_some_and(|reply| reply.available.is_full()) {
                 continue;
             }
@@ -75,10 +75,10 @@ impl LayerDownload<'_> {
         tokio::task::spawn_blocking(move || is_intact(&path, &layer)).await.map_err(io::Error::other)?
     }
 
-    /// Receives all pieces, without verifying them.
+    /// Receives all chunks, without verifying them.
     async fn receive(&self, peers: &[Arc<dyn ImagePeer>]) -> Result<(), LayerError> {
         let unavailable = || LayerError::Unavailable(self.partial.layer().digest.to_string());
-        let mut scheduler = PieceScheduler::new(self.partial.layer().pieces(), peers.len());
+        let mut scheduler = ChunkScheduler::new(self.partial.layer().chunks(), peers.len());
         let mut replies = FuturesUnordered::new();
         let mut last_received = Instant::now();
         while !scheduler.is_complete() {
@@ -94,15 +94,15 @@ impl LayerDownload<'_> {
             };
             let outcome = match reply {
                 None => RequestOutcome::Failed,
-                Some(LayerPiece { available, data }) => {
-                    let wanted = request.piece.filter(|&piece| !scheduler.has_received(piece)).zip(data);
+                Some(LayerChunk { available, data }) => {
+                    let wanted = request.chunk.filter(|&chunk| !scheduler.has_received(chunk)).zip(data);
                     let is_received = wanted.is_some();
-                    if let Some((piece, bytes)) = wanted {
+                    if let Some((chunk, bytes)) = wanted {
                         last_received = Instant::now();
                         (self.on_received)(bytes.len() as u64);
                         // Await each write, so that no write is still in progress when the complete
                         // archive is verified and unpacked.
-                        self.write(piece, bytes).await?;
+                        self.write(chunk, bytes).await?;
                     }
                     RequestOutcome::Replied { available, is_received }
                 }
@@ -114,26 +114,26 @@ impl LayerDownload<'_> {
 
     /// Sends a request to a peer, and returns the request with its reply. The reply is `None` if
     /// the request failed or the peer sent invalid data.
-    async fn query_peer(&self, peer: &dyn ImagePeer, request: PieceRequest) -> (PieceRequest, Option<LayerPiece>) {
+    async fn query_peer(&self, peer: &dyn ImagePeer, request: ChunkRequest) -> (ChunkRequest, Option<LayerChunk>) {
         let layer = self.partial.layer();
-        let reply = match timeout(PIECE_TIMEOUT, peer.piece(layer, request.piece)).await {
+        let reply = match timeout(CHUNK_TIMEOUT, peer.chunk(layer, request.chunk)).await {
             Ok(Ok(reply)) => Some(reply),
             Ok(Err(reason)) => {
-                tracing::debug!(node = peer.name(), reason, "cannot fetch a piece of a layer");
+                tracing::debug!(node = peer.name(), reason, "cannot fetch a chunk of a layer");
                 None
             }
             Err(_) => None,
         };
-        let has_right_len = |reply: &LayerPiece| match (request.piece, &reply.data) {
-            (Some(piece), Some(data)) => data.len() == layer.piece_len(piece),
+        let has_right_len = |reply: &LayerChunk| match (request.chunk, &reply.data) {
+            (Some(chunk), Some(data)) => data.len() == layer.chunk_len(chunk),
             (None, Some(_)) => false,
             (_, None) => true,
         };
         (request, reply.filter(has_right_len))
     }
 
-    async fn write(&self, piece: u32, bytes: Vec<u8>) -> io::Result<()> {
+    async fn write(&self, chunk: u32, bytes: Vec<u8>) -> io::Result<()> {
         let partial = self.partial.clone();
-        tokio::task::spawn_blocking(move || partial.write(piece, &bytes)).await.map_err(io::Error::other)?
+        tokio::task::spawn_blocking(move || partial.write(chunk, &bytes)).await.map_err(io::Error::other)?
     }
 }

@@ -12,12 +12,12 @@ const NAME: &str = "docker.io/library/shop:latest";
 #[derive(Clone, Copy, PartialEq)]
 enum Fault {
     None,
-    /// Changes a byte of each piece.
-    WrongPieces,
+    /// Changes a byte of each chunk.
+    WrongChunks,
     /// Changes a byte of each document.
     WrongDocuments,
-    /// Sends pieces of a wrong length.
-    ShortPieces,
+    /// Sends chunks of a wrong length.
+    ShortChunks,
     /// Claims to have everything, but sends nothing.
     Silent,
     /// Never answers a request for documents.
@@ -34,7 +34,7 @@ struct FakePeer {
     /// The digest of the image that is being fetched.
     image: Digest,
     fault: Fault,
-    /// The number of pieces that the peer has sent.
+    /// The number of chunks that the peer has sent.
     sent: Mutex<u32>,
 }
 
@@ -55,27 +55,27 @@ impl ImagePeer for FakePeer {
         }
     }
 
-    fn piece<'a>(&'a self, layer: &'a SharedLayer, number: Option<u32>) -> BoxFuture<'a, Result<LayerPiece, String>> {
-        let mut piece = shared_piece(&self.store, &PartialLayers::default(), &self.image, layer, number).unwrap();
-        *self.sent.lock().unwrap() += u32::from(piece.data.is_some());
-        match (&mut piece.data, self.fault) {
-            (Some(data), Fault::WrongPieces) => data[0] ^= 1,
-            (Some(data), Fault::ShortPieces) => drop(data.pop()),
+    fn chunk<'a>(&'a self, layer: &'a SharedLayer, number: Option<u32>) -> BoxFuture<'a, Result<LayerChunk, String>> {
+        let mut chunk = shared_chunk(&self.store, &PartialLayers::default(), &self.image, layer, number).unwrap();
+        *self.sent.lock().unwrap() += u32::from(chunk.data.is_some());
+        match (&mut chunk.data, self.fault) {
+            (Some(data), Fault::WrongChunks) => data[0] ^= 1,
+            (Some(data), Fault::ShortChunks) => drop(data.pop()),
             (data, Fault::Silent) => *data = None,
             _ => {}
         }
-        Box::pin(async move { Ok(piece) })
+        Box::pin(async move { Ok(chunk) })
     }
 }
 
-/// Stores an image with two layers. The first one has several pieces.
+/// Stores an image with two layers. The first one has several chunks.
 fn build(store: &ImageStore, platform: Platform) -> Image {
     let layer = |content: Vec<u8>| {
         let dir = store.create_staging_dir().unwrap();
         std::fs::write(dir.join("file"), content).unwrap();
         store.commit_layer(&dir).unwrap().0
     };
-    let random = (0..5 * PIECE_LEN / 16).flat_map(|_| rand::random::<[u8; 16]>()).collect();
+    let random = (0..5 * CHUNK_LEN / 16).flat_map(|_| rand::random::<[u8; 16]>()).collect();
     let diff_ids = vec![layer(random), layer(b"text".to_vec())];
     let config =
         ConfigBlob { rootfs: RootFs { kind: "layers".into(), diff_ids }, ..ConfigBlob::for_platform(platform) };
@@ -122,8 +122,8 @@ async fn faulty_peers_cannot_change_an_image() {
     for (number, faults) in [
         &[Fault::None][..],
         &[Fault::None, Fault::None, Fault::None],
-        &[Fault::WrongPieces, Fault::None],
-        &[Fault::WrongDocuments, Fault::ShortPieces, Fault::None, Fault::Silent],
+        &[Fault::WrongChunks, Fault::None],
+        &[Fault::WrongDocuments, Fault::ShortChunks, Fault::None, Fault::Silent],
     ]
     .into_iter()
     .enumerate()
@@ -153,7 +153,7 @@ async fn nothing_is_stored_if_all_peers_are_faulty() {
         (&[][..], "found no other node to ask"),
         (&[Fault::Frozen, Fault::Unreachable], "node n1 for it: connection refused; node n0 did not answer within 5s"),
         (&[Fault::WrongDocuments], "invalid image metadata"),
-        (&[Fault::WrongPieces, Fault::WrongPieces], "does not match its digest"),
+        (&[Fault::WrongChunks, Fault::WrongChunks], "does not match its digest"),
     ] {
         let error = with_causes(&fetch(&store, &name, &from, faults).await.unwrap_err());
         assert!(error.contains(want), "{error}");
@@ -188,7 +188,7 @@ async fn permission_for_an_image_does_not_cover_the_layers_of_others() {
     let is_sent = [allowed, other].map(|image| {
         let (diff_id, (_, blob)) = (image.layers[0].clone(), store.blob(&image.layers[0]).unwrap());
         let layer = SharedLayer { diff_id, digest: blob.digest, size_bytes: blob.size_bytes };
-        shared_piece(&store, &PartialLayers::default(), &digest, &layer, Some(0)).unwrap().data.is_some()
+        shared_chunk(&store, &PartialLayers::default(), &digest, &layer, Some(0)).unwrap().data.is_some()
     });
     assert_eq!(is_sent, [true, false]);
 }

@@ -109,7 +109,7 @@ pub(crate) struct BatchSender {
     entries: Option<SyncSender<CloudEntry>>,
     /// The total length of waiting entries in bytes.
     waiting_len: Arc<AtomicUsize>,
-    /// Incomplete lines that arrived in several pieces, by stream.
+    /// Incomplete lines that arrived in several parts, by stream.
     partial_lines: [String; 2],
     text_len_max: usize,
     /// A channel that closes when the sending thread has finished.
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_of_a_long_line_are_joined_up_to_the_maximum_length() {
+    fn parts_of_a_long_line_are_joined_up_to_the_maximum_length() {
         let chunk = "x".repeat(LINE_LEN_MAX);
         let part = |ordinal, is_last| Some(LinePart { id: 1, ordinal, is_last });
         let lines =

@@ -50,12 +50,12 @@ pub(crate) struct Line<'a> {
     pub(crate) part: Option<LinePart>,
 }
 
-/// The position of a piece in a line that was split because of its length.
+/// The position of a part in a line that was split because of its length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LinePart {
-    /// Identifies the line. All its pieces have the same value.
+    /// Identifies the line. All its parts have the same value.
     pub(crate) id: u64,
-    /// The number of the piece, starting at 1.
+    /// The number of the part, starting at 1.
     pub(crate) ordinal: u32,
     pub(crate) is_last: bool,
 }

@@ -21,7 +21,7 @@ mod takeover;
 #[cfg(test)]
 mod tests;
 
-pub use commands::{AdoptionPreview, preview};
+pub use commands::{AdoptionPlan, dry_run};
 pub(crate) use commands::{start, undo};
 pub use orders::{record_result, work_id, work_of_node};
 pub use steps::plan;

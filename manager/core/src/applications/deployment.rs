@@ -14,7 +14,7 @@ use skep_tables::Tables;
 
 use super::request::{self, Deployment, Notes, RolloutOptions, ServiceRequest};
 use super::services::{self, Direction};
-use super::{directories, predecessors, probation, sharing, versions};
+use super::{directories, predecessors, monitoring, sharing, versions};
 use crate::access::ownership::{deployers, ensure_application};
 use crate::access::{self, Rights, owned_images};
 use crate::managed_volumes::rename;
@@ -414,7 +414,7 @@ fn fallback(tables: &Tables, application: &Application, now: Timestamp) -> Optio
     let stopped = services_of(tables, application).filter(|service| service.stopped && !service.spec.mode.is_job());
     let stopped = BTreeSet::from_iter(stopped.map(|service| service.spec.name.clone()));
     let unfinished = application.rollout.as_ref();
-    if let Some(inherited) = unfinished.and_then(|rollout| probation::fallback_of(tables, application, rollout)) {
+    if let Some(inherited) = unfinished.and_then(|rollout| monitoring::fallback_of(tables, application, rollout)) {
         return Some(Fallback { stopped: &inherited.stopped | &stopped, ..inherited });
     }
     // After `docker stack rm`, there is nothing to keep running.
@@ -431,7 +431,7 @@ fn fallback(tables: &Tables, application: &Application, now: Timestamp) -> Optio
     Some(Fallback {
         release: application.current,
         spec: Arc::new(spec),
-        failing: probation::failing_services(tables, application, now),
+        failing: monitoring::failing_services(tables, application, now),
         stopped,
         jobs: BTreeSet::new(),
         admin_protection: application.admin_protection.clone(),

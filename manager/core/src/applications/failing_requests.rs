@@ -1,7 +1,8 @@
 //! Decides whether clearly more requests fail since a release than before it (ADR 83).
 //!
 //! The nodes only count the requests for pages that have worked at some time, so the inventions of a scanner do not
-//! appear here. The counts stay on the nodes. The store only has the finding, in [`Probation::failing_requests`].
+//! appear here. The counts stay on the nodes. The store only has the finding, in
+//! [`MonitoringWindow::failing_requests`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use skep_model::application::{FailingRequests, Probation, ReleaseState};
+use skep_model::application::{FailingRequests, MonitoringWindow, ReleaseState};
 use skep_model::{
     Application, Extensible, NodeState, Owner, Service, ServiceId, ServiceMode, Task, TaskState, Timestamp,
 };
@@ -86,16 +87,16 @@ impl RequestSample {
     }
 }
 
-/// Returns the probation in which the requests of an application count.
-fn current_probation(application: &Application) -> Option<&Probation> {
-    let current = application.probations.iter().find(|probation| probation.release == application.current);
-    current.filter(|probation| application.rollout.is_none() && probation.fallback.is_some())
+/// Returns the monitoring window in which the requests of an application count.
+fn current_monitoring_window(application: &Application) -> Option<&MonitoringWindow> {
+    let current = application.monitoring_windows.iter().find(|window| window.release == application.current);
+    current.filter(|window| application.rollout.is_none() && window.fallback.is_some())
 }
 
 /// Returns the services whose requests the leader needs. An unchanged service counts, too: it may pass its requests on.
 pub fn watched_services(tables: &Tables) -> Vec<&Arc<Service>> {
-    let on_probation = tables.applications.iter().filter(|application| current_probation(application).is_some());
-    let services = on_probation.flat_map(|application| services_of(tables, application));
+    let monitored = tables.applications.iter().filter(|application| current_monitoring_window(application).is_some());
+    let services = monitored.flat_map(|application| services_of(tables, application));
     services.filter(|service| !service.spec.routes.is_empty()).collect()
 }
 
@@ -106,13 +107,13 @@ pub(crate) fn observe(
     samples: &BTreeMap<ServiceId, Vec<RequestSample>>,
 ) -> Outcome {
     for application in tables.applications.iter() {
-        let Some(probation) = current_probation(application) else { continue };
+        let Some(window) = current_monitoring_window(application) else { continue };
         let judge =
-            |service: &Arc<Service>| judge(tables, application, probation, service, samples.get(&service.id)?, tx.at);
+            |service: &Arc<Service>| judge(tables, application, window, service, samples.get(&service.id)?, tx.at);
         let finding = services_of(tables, application).find_map(judge);
-        if finding != probation.failing_requests {
+        if finding != window.failing_requests {
             let mut changed = Application::clone(application);
-            for current in changed.probations.iter_mut().filter(|other| other.release == probation.release) {
+            for current in changed.monitoring_windows.iter_mut().filter(|other| other.release == window.release) {
                 current.failing_requests.clone_from(&finding);
             }
             tx.update(changed);
@@ -124,14 +125,14 @@ pub(crate) fn observe(
 fn judge(
     tables: &Tables,
     application: &Application,
-    probation: &Probation,
+    window: &MonitoringWindow,
     service: &Service,
     samples: &[RequestSample],
     now: Timestamp,
 ) -> Option<FailingRequests> {
-    let released_at = release(tables, application, probation.release)?.meta.created_at;
-    let failing = &probation.fallback.as_ref()?.failing;
-    let blamed_since = probation.started_at.max(undisturbed_since(tables, service, failing, released_at, now)?);
+    let released_at = release(tables, application, window.release)?.meta.created_at;
+    let failing = &window.fallback.as_ref()?.failing;
+    let blamed_since = window.started_at.max(undisturbed_since(tables, service, failing, released_at, now)?);
     let mut failed_releases = releases(tables, application);
     failed_releases.retain(|release| matches!(release.state, ReleaseState::Failed(_)));
 

@@ -25,15 +25,15 @@ const DRAIN_TIMEOUT: Nanos = Nanos::from_secs(5);
 /// Returns the preview with this application name, if it can take a deployment.
 pub(super) fn find(tables: &Tables, name: &str) -> Result<Arc<Application>, ControlError> {
     let found = tables.applications.by_name(name);
-    let obstacle = match found.and_then(|found| Some((found, found.preview()?))) {
+    let reason = match found.and_then(|found| Some((found, found.preview()?))) {
         None => "it has expired, or was removed",
         Some((_, preview)) if preview.is_removing() => "it is being removed",
         Some((found, _)) if found.test_run().is_some() => "its data is still being prepared",
         Some((_, Preview { stop_reason: Some(reason), .. })) => reason,
-        Some((_, Preview { data: PreviewData::Failed(_), .. })) => "it has not got its data",
+        Some((_, Preview { data: PreviewData::Failed(_), .. })) => "it has not received its data",
         Some((found, _)) => return Ok(found.clone()),
     };
-    Err(ControlError::new(ControlErrorKind::Conflict, format!("cannot deploy the preview {name}: {obstacle}")))
+    Err(ControlError::new(ControlErrorKind::Conflict, format!("cannot deploy the preview {name}: {reason}")))
 }
 
 /// Returns the deployment with the changes for a preview, or `None` for any other application.
@@ -142,13 +142,13 @@ fn shrink(spec: &mut ServiceSpec, limits: &PreviewLimits) {
 fn move_routes(deployment: &mut Deployment, application: &Application, preview: &Preview, notes: &mut Notes) {
     let password = (!preview.password.is_empty()).then(|| SecretSpec {
         name: preview_limits::password_secret(application),
-        data: login(&preview.password),
+        data: htpasswd_line(&preview.password),
         ..SecretSpec::default()
     });
 
     for service in &mut deployment.services {
         for wildcard in service.spec.routes.extract_if(.., |route| route.host.starts_with("*.")) {
-            notes.warnings.push(format!("the preview has no counterpart of {}", wildcard.host));
+            notes.warnings.push(format!("the preview has no host for {}", wildcard.host));
         }
         service.spec.routes.retain(|route| route.redirect.is_empty());
     }
@@ -172,8 +172,8 @@ fn move_routes(deployment: &mut Deployment, application: &Application, preview: 
     }
 }
 
-/// Returns the counterpart of each host. The shortest one becomes `main`, and `api.example.com` becomes `api.MAIN`.
-/// The hosts that are already those of the preview stay.
+/// Returns the preview's host for each original host. The shortest one becomes `main`, and `api.example.com` becomes
+/// `api.MAIN`. The hosts that are already those of the preview stay.
 fn preview_hosts(hosts: &BTreeSet<&str>, main: &str) -> BTreeMap<String, String> {
     let first_label = |host: &str| host.split('.').next().unwrap_or_default().to_owned();
     let is_own = |host: &str| skep_model::owner::domain_covers(&format!("*.{main}"), host);
@@ -182,7 +182,7 @@ fn preview_hosts(hosts: &BTreeSet<&str>, main: &str) -> BTreeMap<String, String>
     let rank = |host: &&&str| (**host != main, host.matches('.').count(), is_secondary(host));
     let shortest = hosts.iter().filter(|host| !is_own(host)).min_by_key(rank);
 
-    let counterpart = |host: &&str| {
+    let preview_host = |host: &&str| {
         let label = first_label(host);
         if Some(host) == shortest {
             main.to_owned()
@@ -194,7 +194,7 @@ fn preview_hosts(hosts: &BTreeSet<&str>, main: &str) -> BTreeMap<String, String>
             format!("{label}.{main}")
         }
     };
-    hosts.iter().map(|host| ((*host).to_owned(), counterpart(host))).collect()
+    hosts.iter().map(|host| ((*host).to_owned(), preview_host(host))).collect()
 }
 
 /// Gives the generated secrets their values.
@@ -204,12 +204,12 @@ fn fill_secrets(deployment: &mut Deployment, preview: &Preview) {
         let value = preview.generated_secret(&secret.name);
         let has_users =
             routes.iter().filter_map(|route| route.basic_auth.as_ref()).any(|other| other.name == secret.name);
-        secret.data = if has_users { login(&value) } else { value };
+        secret.data = if has_users { htpasswd_line(&value) } else { value };
     }
 }
 
 /// Returns a list of users for basic authentication that has only [`VISITOR`].
-fn login(password: &SecretBytes) -> SecretBytes {
+fn htpasswd_line(password: &SecretBytes) -> SecretBytes {
     SecretBytes::new([VISITOR.as_bytes(), b":", password.expose()].concat())
 }
 
@@ -218,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_host_gets_its_own_counterpart() {
+    fn each_host_gets_its_own_preview_host() {
         let check = |hosts: &str, expected: &str| {
             let found = preview_hosts(&hosts.split(' ').collect(), "x.p.test");
             assert_eq!(hosts.split(' ').map(|host| &*found[host]).collect::<Vec<_>>().join(" "), expected);

@@ -116,7 +116,7 @@ pub fn is_empty(tables: &Tables, application: &Application) -> bool {
 
 /// Returns the reason why an application cannot get a further preview, if there is one.
 #[must_use]
-pub fn obstacle(tables: &Tables, original: &Application) -> Option<String> {
+pub fn failed_precondition(tables: &Tables, original: &Application) -> Option<String> {
     let name = &original.name;
     let Some(settings) = &original.preview_settings else {
         return Some(format!(
@@ -145,7 +145,7 @@ fn up(
     let name = &request.name;
     let conflict = |reason: &str| ControlError::new(ControlErrorKind::Conflict, format!("preview {name} {reason}"));
     let existing = find(tables, original.id, name);
-    let refusal = obstacle(tables, original);
+    let refusal = failed_precondition(tables, original);
     let Some(settings) = original.preview_settings.as_ref().filter(|_| existing.is_some() || refusal.is_none()) else {
         return Err(ControlError::invalid(refusal.unwrap_or_default()));
     };
@@ -343,7 +343,7 @@ fn remove(draft: &mut Draft<'_>, application: &Application) -> Result<(), Contro
 
 /// Cancels a preview's rollout, and marks the preview so that [`plan`] removes it.
 pub(crate) fn start_removal(draft: &mut Draft<'_>, application: &Application) -> Result<(), ControlError> {
-    let mut marked = Application { rollout: None, probations: Vec::new(), ..application.clone() };
+    let mut marked = Application { rollout: None, monitoring_windows: Vec::new(), ..application.clone() };
     if let Some(preview) = marked.preview_mut() {
         preview.expires = Timestamp::NEVER;
     }

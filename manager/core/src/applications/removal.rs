@@ -52,7 +52,7 @@ pub(crate) fn start(
     tx.update(Application {
         current: 0,
         rollout: None,
-        probations: Vec::new(),
+        monitoring_windows: Vec::new(),
         removal: Some(Removal { operation, volumes }),
         images: Vec::new(),
         ..Application::clone(application)

@@ -1,12 +1,12 @@
 //! Ends rollouts: a release succeeds once its services are ready. It fails if one of them fails, if the rollout times
-//! out, or if a service keeps crashing or fails its requests during the probation that follows.
+//! out, or if a service keeps crashing or fails its requests during the monitoring window that follows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use skep_model::application::{
-    AutomaticRollback, Fallback, PROBATION_PERIOD, Probation, ReleaseFailure, ReleaseState, Rollout, TIMEOUT_DEFAULT,
+    AutomaticRollback, Fallback, MONITORING_PERIOD, MonitoringWindow, ReleaseFailure, ReleaseState, Rollout, TIMEOUT_DEFAULT,
 };
 use skep_model::operation::OperationResult;
 use skep_model::service::UpdateState;
@@ -14,7 +14,7 @@ use skep_model::{Application, Owner, Release, Service, Task, TaskState, Timestam
 use skep_tables::{Key, Tables, Transaction};
 
 use super::rollback::FailedRelease;
-use super::{probation, removal, traffic};
+use super::{monitoring, removal, traffic};
 use crate::outcome::ControlError;
 use crate::plan::alert_events;
 use crate::plan::draft::Draft;
@@ -34,8 +34,8 @@ const LOG_DELAY: Duration = Duration::from_secs(2);
 const WRONG_PORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time after the first crash in which a service must run again, if the release has stopped its predecessor.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of probations of one application. A further one ends the oldest.
-const PROBATIONS_MAX: usize = 4;
+/// Maximum number of monitoring windows of one application. A further one ends the oldest.
+const MONITORING_WINDOWS_MAX: usize = 4;
 
 /// Returns the state of each service of an application.
 #[must_use]
@@ -68,7 +68,7 @@ pub fn plan(tables: &Tables, routed: u64, now: Timestamp) -> (Transaction, NextW
                 Some(result) => end(&mut attempt, application, rollout, result),
                 None => continue,
             },
-            None => check_probations(&mut attempt, application, &mut wakeup),
+            None => check_monitoring_windows(&mut attempt, application, &mut wakeup),
         };
         match step {
             Ok(()) => draft = attempt,
@@ -80,7 +80,7 @@ pub fn plan(tables: &Tables, routed: u64, now: Timestamp) -> (Transaction, NextW
 
 /// Makes the next deferred changes of a rollout, or fails it if they have become impossible.
 fn advance(draft: &mut Draft<'_>, application: &Application, rollout: &Rollout) -> Result<(), ControlError> {
-    let fallback = probation::fallback_of(draft.base(), application, rollout);
+    let fallback = monitoring::fallback_of(draft.base(), application, rollout);
     let mut attempt = draft.clone();
     match traffic::advance(&mut attempt, application, Rollout { fallback, ..rollout.clone() }) {
         Ok(()) => *draft = attempt,
@@ -359,29 +359,29 @@ fn end(
     result: RolloutResult,
 ) -> Result<(), ControlError> {
     let number = rollout.undoes.unwrap_or(application.current);
-    let fallback = probation::fallback_of(draft.base(), application, rollout).filter(|_| rollout.undoes.is_none());
+    let fallback = monitoring::fallback_of(draft.base(), application, rollout).filter(|_| rollout.undoes.is_none());
     let mut ended = Application { rollout: None, ..application.clone() };
     // These jobs have also run since the fallbacks of earlier releases.
-    for earlier in ended.probations.iter_mut().flat_map(|probation| &mut probation.fallback) {
+    for earlier in ended.monitoring_windows.iter_mut().flat_map(|window| &mut window.fallback) {
         earlier.jobs.extend(fallback.iter().flat_map(|fallback| fallback.jobs.iter().cloned()));
     }
 
     let failure = match result {
         RolloutResult::Succeeded if rollout.undoes.is_some() => {
-            // The failed release has interrupted the probation of the one that runs again.
-            for probation in ended.probations.iter_mut().filter(|probation| probation.release == application.current) {
-                probation.started_at = draft.now();
+            // The failed release has interrupted the monitoring window of the one that runs again.
+            for window in ended.monitoring_windows.iter_mut().filter(|window| window.release == application.current) {
+                window.started_at = draft.now();
             }
             None
         }
         RolloutResult::Succeeded => {
-            start_probation(draft, &mut ended, rollout, fallback);
+            start_monitoring_window(draft, &mut ended, rollout, fallback);
             None
         }
         RolloutResult::Failed(failure, failing) => match &fallback {
             Some(fallback) => {
                 let failed = FailedRelease { application: &ended, number, fallback, failing, timeout: rollout.timeout };
-                let watched = probation_of(application, rollout, Some(fallback.clone()), draft.now());
+                let watched = window_of(application, rollout, Some(fallback.clone()), draft.now());
                 return fail(draft, &failed, *failure, watched);
             }
             None => Some(*failure),
@@ -407,22 +407,22 @@ fn end_operation(draft: &mut Draft<'_>, application: &Application, number: u64) 
 }
 
 /// Stores the application of a failed release, rolls back as far as that is safe, and tells the receivers of alerts. Unless
-/// the whole release is undone, its other services stay on `probation`.
+/// the whole release is undone, its other services stay in the monitoring `window`.
 fn fail(
     draft: &mut Draft<'_>,
     failed: &FailedRelease<'_>,
     mut failure: ReleaseFailure,
-    mut probation: Probation,
+    mut window: MonitoringWindow,
 ) -> Result<(), ControlError> {
     let FailedRelease { application, number, .. } = *failed;
     draft.put(application.clone())?;
     failed.respond(draft, &mut failure);
 
-    probation.services.retain(|name| !failed.failing.contains_key(name));
-    probation.failing_requests = None;
-    if failure.rollback != AutomaticRollback::Whole && !probation.services.is_empty() {
+    window.services.retain(|name| !failed.failing.contains_key(name));
+    window.failing_requests = None;
+    if failure.rollback != AutomaticRollback::Whole && !window.services.is_empty() {
         let mut changed = Application::clone(draft.tables().applications.get(application.id).expect("it was stored"));
-        add_probation(&mut changed, probation);
+        add_monitoring_window(&mut changed, window);
         draft.put(changed)?;
     }
     if application.preview().is_none() {
@@ -466,8 +466,8 @@ fn record_result(
     draft.put(Release { state, ..Release::clone(found) })
 }
 
-/// Begins the probation of the current release, whose rollout has just succeeded.
-fn start_probation(draft: &Draft<'_>, application: &mut Application, rollout: &Rollout, fallback: Option<Fallback>) {
+/// Begins the monitoring window of the current release, whose rollout has just succeeded.
+fn start_monitoring_window(draft: &Draft<'_>, application: &mut Application, rollout: &Rollout, fallback: Option<Fallback>) {
     if rollout.services.is_empty() {
         return;
     }
@@ -476,47 +476,48 @@ fn start_probation(draft: &Draft<'_>, application: &mut Application, rollout: &R
     let is_rollback = current.is_some_and(|current| current.reason.rollback_target().is_some());
     // The services that a successful release has started keep running.
     let fallback = fallback.map(|fallback| Fallback { stopped: BTreeSet::new(), ..fallback });
-    let probation = probation_of(application, rollout, fallback.filter(|_| !is_rollback), draft.now());
-    add_probation(application, probation);
+    let window = window_of(application, rollout, fallback.filter(|_| !is_rollback), draft.now());
+    add_monitoring_window(application, window);
 }
 
-fn probation_of(application: &Application, rollout: &Rollout, fallback: Option<Fallback>, now: Timestamp) -> Probation {
+fn window_of(application: &Application, rollout: &Rollout, fallback: Option<Fallback>, now: Timestamp) -> MonitoringWindow {
     let services = rollout.services.clone();
-    Probation { release: application.current, started_at: now, services, fallback, failing_requests: None }
+    MonitoringWindow { release: application.current, started_at: now, services, fallback, failing_requests: None }
 }
 
-fn add_probation(application: &mut Application, probation: Probation) {
-    if application.probations.len() >= PROBATIONS_MAX {
-        application.probations.remove(0);
+fn add_monitoring_window(application: &mut Application, window: MonitoringWindow) {
+    if application.monitoring_windows.len() >= MONITORING_WINDOWS_MAX {
+        application.monitoring_windows.remove(0);
     }
-    application.probations.push(probation);
+    application.monitoring_windows.push(window);
 }
 
-/// Fails a release whose service keeps crashing or fails its requests, or else ends the probations that are over.
-fn check_probations(
+/// Fails a release whose service keeps crashing or fails its requests, or else ends the monitoring windows that are
+/// over.
+fn check_monitoring_windows(
     draft: &mut Draft<'_>,
     application: &Application,
     wakeup: &mut NextWakeup,
 ) -> Result<(), ControlError> {
     let now = draft.now();
     let mut checked = application.clone();
-    for (index, on_probation) in application.probations.iter().enumerate().rev() {
+    for (index, monitored) in application.monitoring_windows.iter().enumerate().rev() {
         let tables = draft.tables();
-        let number = on_probation.release;
-        if let Some((fault, failing)) = probation::find_fault(tables, application, on_probation, now) {
-            checked.probations.remove(index);
+        let number = monitored.release;
+        if let Some((fault, failing)) = monitoring::find_fault(tables, application, monitored, now) {
+            checked.monitoring_windows.remove(index);
             let failure = failure(tables, &fault.service, fault.detail, fault.task.as_ref(), now);
-            let Some(fallback) = &on_probation.fallback else {
+            let Some(fallback) = &monitored.fallback else {
                 record_result(draft, application, number, Some(failure))?;
                 return draft.put(checked);
             };
             let failed = FailedRelease { application: &checked, number, fallback, failing, timeout: TIMEOUT_DEFAULT };
-            return fail(draft, &failed, failure, on_probation.clone());
+            return fail(draft, &failed, failure, monitored.clone());
         }
-        match now.end_of_wait(on_probation.started_at, PROBATION_PERIOD) {
+        match now.end_of_wait(monitored.started_at, MONITORING_PERIOD) {
             Some(end) => wakeup.request(end),
-            None => drop(checked.probations.remove(index)),
+            None => drop(checked.monitoring_windows.remove(index)),
         }
     }
-    if checked.probations.len() == application.probations.len() { Ok(()) } else { draft.put(checked) }
+    if checked.monitoring_windows.len() == application.monitoring_windows.len() { Ok(()) } else { draft.put(checked) }
 }

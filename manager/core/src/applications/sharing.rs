@@ -149,7 +149,7 @@ fn set_sharing(volume: &mut ManagedVolume, sharing: VolumeSharing) {
 /// Fails if the replicas of a service cannot run on one node.
 fn check_replicas(volume: &str, spec: &ServiceSpec) -> Result<(), ControlError> {
     let ServiceMode::Replicated { replicas: replicas @ 2.. } = spec.mode else { return Ok(()) };
-    let obstacle = match spec.task_template.placement.max_replicas {
+    let blocker = match spec.task_template.placement.max_replicas {
         _ if !mounts_by_name(spec, volume) => return Ok(()),
         limit if (1..replicas).contains(&limit) => "max_replicas_per_node",
         _ if spec.host_ports().any(|port| port.published_port != 0) => "'mode: host' of its port",
@@ -158,7 +158,7 @@ fn check_replicas(volume: &str, spec: &ServiceSpec) -> Result<(), ControlError> 
     Err(ControlError::invalid(format!(
         "the {replicas} replicas of {} share volume {volume}, but cannot run on one node. If each replica needs its own \
          files, as in a replicated database, set 'x-per-replica: true' on the volume. If they need the same files, \
-         remove {obstacle}",
+         remove {blocker}",
         spec.name
     )))
 }

@@ -12,7 +12,7 @@ use skep_model::backup_test::TestRun;
 use skep_model::container::{ContainerSpec, Driver, Mount, MountKind, SecretReference, VolumeOptions};
 use skep_model::name::scoped_service_name;
 use skep_model::owner::{Author, NAMESPACE_LABEL};
-use skep_model::preview::{SECRETS_DIR, counterpart};
+use skep_model::preview::{SECRETS_DIR, clone_name};
 use skep_model::service::{Dependency, EndpointSpec};
 use skep_model::task::{NetworkAttachmentConfig, ResourceRequirements, Slot};
 use skep_model::units::Nanos;
@@ -37,7 +37,7 @@ pub(crate) struct TemporaryCopy {
     pub(crate) application: Application,
     /// The name of each service, by the name of its original.
     pub(crate) services: BTreeMap<String, String>,
-    /// The name of each original volume, by the name of its counterpart.
+    /// The name of each original volume, by the name of its clone.
     pub(crate) volumes: BTreeMap<String, String>,
     /// The settings that were left out, and whose absence may keep a service from working.
     pub(crate) omissions: Vec<String>,
@@ -292,7 +292,7 @@ impl Copier<'_, '_> {
         };
         let mut references: Vec<SecretReference> = Vec::new();
         for used in originals {
-            let name = skep_model::name::fit_object_name(counterpart(self.original, application, &used.secret_name));
+            let name = skep_model::name::fit_object_name(clone_name(self.original, application, &used.secret_name));
             let id = match self.draft.tables().secrets.by_name(&name) {
                 Some(existing) => existing.id,
                 None => {
@@ -340,7 +340,7 @@ impl Copier<'_, '_> {
         Ok((id, name))
     }
 
-    /// Returns the counterpart of a mount, or `None` if it would lead to a host or to shared storage.
+    /// Returns the clone of a mount, or `None` if it would lead to a host or to shared storage.
     fn mount(&mut self, service: &Service, old: &Mount) -> Result<Option<Mount>, ControlError> {
         let mut new =
             Mount { kind: old.kind, target: old.target.clone(), read_only: old.read_only, ..Mount::default() };
@@ -369,7 +369,7 @@ impl Copier<'_, '_> {
         Ok(Some(new))
     }
 
-    /// Creates the counterparts of the volumes that a mount names, and returns the source for them.
+    /// Creates the clones of the volumes that a mount names, and returns the source for them.
     fn volume_source(&mut self, service: &Service, mount: &Mount) -> Result<String, ControlError> {
         // A template can name another volume for each replica.
         let mut originals = BTreeMap::new();
@@ -392,7 +392,7 @@ impl Copier<'_, '_> {
         let application = &self.copy.application;
         let source = match application.preview() {
             // Its own deployment has to find the volume.
-            Some(_) => counterpart(self.original, &application.name, &first),
+            Some(_) => clone_name(self.original, &application.name, &first),
             None => format!("{}_{first}", application.name),
         };
         let is_numbered = originals.len() > 1;

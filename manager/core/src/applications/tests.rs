@@ -670,7 +670,7 @@ fn service_that_keeps_crashing_after_its_release_has_succeeded_fails_it() {
 }
 
 #[test]
-fn probation_ends_and_blocks_no_other_release() {
+fn monitoring_window_ends_and_blocks_no_other_release() {
     let mut world = deployed();
     up(&mut world, vec![service("api", "dies-after-200")]);
     watch(&mut world, 700);

@@ -157,8 +157,8 @@ pub(super) fn delete_unused(draft: &mut Draft<'_>, owner: Owner, deleted: &Appli
     // A fallback has the changes since its release, such as those of `service update`.
     let application = draft.tables().application(owner).cloned();
     let of_rollout = application.iter().flat_map(|it| &it.rollout).flat_map(|rollout| &rollout.fallback);
-    let of_probations = application.iter().flat_map(|it| &it.probations).flat_map(|probation| &probation.fallback);
-    let fallbacks = Vec::from_iter(of_rollout.chain(of_probations).map(|fallback| &*fallback.spec));
+    let of_windows = application.iter().flat_map(|it| &it.monitoring_windows).flat_map(|window| &window.fallback);
+    let fallbacks = Vec::from_iter(of_rollout.chain(of_windows).map(|fallback| &*fallback.spec));
 
     // Ignore errors: they mean that a service, a volume or another release needs the object.
     for id in secrets_of(deleted).filter(|&id| !fallbacks.iter().any(|spec| secrets_of(spec).any(|used| used == id))) {

@@ -15,8 +15,8 @@ use crate::plan::draft::Draft;
 use crate::plan::wakeup::NextWakeup;
 use crate::{managed_volumes, operations};
 
-/// An operation ends when a phase has taken this many times its patience.
-const DEADLINE_FACTOR: u32 = 7;
+/// An operation ends when a phase has taken this many times its progress deadline.
+const CANCELLATION_FACTOR: u32 = 7;
 const DEADLINE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Cancels an operation and its parts.
@@ -60,7 +60,7 @@ pub fn supervise_operations(tables: &Tables, now: Timestamp) -> (Transaction, Ne
     }
 
     for header in operations::running(tables).iter().filter(|header| header.since != Timestamp::NEVER) {
-        let Some(deadline) = header.patience.map(|patience| patience.duration() * DEADLINE_FACTOR) else { continue };
+        let Some(deadline) = header.progress_deadline.map(|deadline| deadline.duration() * CANCELLATION_FACTOR) else { continue };
         wakeup.request(now.plus(DEADLINE_INTERVAL));
         if now.since(header.since) < deadline {
             continue;

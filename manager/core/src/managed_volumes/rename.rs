@@ -174,8 +174,8 @@ pub(crate) fn update_specs(draft: &mut Draft<'_>, old: &str, new: &str) -> Resul
     let Some(before) = tables.application(owner) else { return Ok(()) };
     let mut application = Application::clone(before);
     let of_rollout = application.rollout.iter_mut().flat_map(|rollout| &mut rollout.fallback);
-    let of_probations = application.probations.iter_mut().flat_map(|probation| &mut probation.fallback);
-    of_rollout.chain(of_probations).for_each(|fallback| rename_in_all(&mut fallback.spec));
+    let of_windows = application.monitoring_windows.iter_mut().flat_map(|window| &mut window.fallback);
+    of_rollout.chain(of_windows).for_each(|fallback| rename_in_all(&mut fallback.spec));
     let deferred = application.rollout.iter_mut().flat_map(|rollout| &mut rollout.deferred);
     deferred.flat_map(|deferred| &mut deferred.specs).for_each(|spec| rename_in(spec, old, new));
     draft.put(application)

@@ -174,7 +174,7 @@ pub(super) fn failover(tables: &Tables, volume: &ManagedVolume, now: Timestamp) 
     if node.is_rebooting() {
         return Ok(None);
     }
-    if node.restrictions.is_out_of_service && !node.description.conditions.keys().any(|kind| kind.is_disk_fault()) {
+    if node.taints.is_out_of_service && !node.description.conditions.keys().any(|kind| kind.is_disk_fault()) {
         return Err(format!("the disk of node {} works, and has newer data than the standby copy", copy.node_name));
     }
     let standby = volume.copies_in(CopyState::Standby).next().ok_or("it has no standby copy")?;

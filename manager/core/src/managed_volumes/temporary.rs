@@ -27,11 +27,11 @@ const FREE_SPACE_MIN: i64 = 4 << 30;
 pub(crate) struct Restores {
     /// The time of the oldest backup.
     pub(crate) backup_time: Timestamp,
-    /// The original volumes that are not backed up. Their counterparts start empty.
+    /// The original volumes that are not backed up. Their clones start empty.
     pub(crate) empty: Vec<String>,
 }
 
-/// Creates the record of the counterpart of the volume `original`. The counterpart is never backed up.
+/// Creates the record of the clone of the volume `original`. The clone is never backed up.
 pub(crate) fn create(draft: &mut Draft<'_>, owner: Owner, name: &str, original: &str) -> Result<(), ControlError> {
     let tables = draft.tables();
     if stored(tables, name).is_some() || tables.nodes.iter().any(|node| node.description.volume(name).is_some()) {
@@ -42,7 +42,7 @@ pub(crate) fn create(draft: &mut Draft<'_>, owner: Owner, name: &str, original: 
     draft.create(ManagedVolume { owner: Some(owner), backup_plan, sharing, ..ManagedVolume::new(name) })
 }
 
-/// Starts to restore the latest backups. `names` has the name of each original volume, by the name of its counterpart.
+/// Starts to restore the latest backups. `names` has the name of each original volume, by the name of its clone.
 pub(crate) fn restore(
     draft: &mut Draft<'_>,
     batch: OperationId,
@@ -112,7 +112,7 @@ fn choose_node(
                 return Err(format!("a service has the constraint {constraint}"));
             }
             if crate::queries::platforms::avoids(tables, &service.spec.task_template, node) {
-                return Err("the image of a service is for another processor".to_owned());
+                return Err("the image of a service is for another CPU architecture".to_owned());
             }
         }
         let disk = node.description.disk;

@@ -55,7 +55,7 @@ pub fn choose_node<'a>(tables: &'a Tables, own: NodeId, application: &str) -> Re
         } else if node.spec.availability == Availability::Drain || node.is_rebooting() {
             "is drained"
         } else if Some(&node.description.platform) != platform {
-            "has another processor than this manager"
+            "has another CPU architecture than this manager"
         } else {
             available.push(node);
             continue;

@@ -10,14 +10,14 @@
 //! ```
 
 mod commands;
-mod preview;
+mod dry_run;
 mod steps;
 #[cfg(test)]
 mod tests;
 
 pub use commands::RebootCommand;
 pub(crate) use commands::{cancel, execute};
-pub use preview::{RebootPreview, preview};
+pub use dry_run::{RebootPlan, dry_run};
 
 use skep_model::operation::OperationResult;
 use skep_model::reboot::{MaintenanceKind, NodeReboot, RebootPhase};

@@ -16,8 +16,8 @@ use skep_tables::{Key, Tables};
 use super::ids;
 use crate::queries::releases::release;
 
-const PATIENCE: Nanos = Nanos::from_secs(2 * 3600);
-const COPY_PATIENCE: Nanos = Nanos::from_secs(24 * 3600);
+const PROGRESS_DEADLINE: Nanos = Nanos::from_secs(2 * 3600);
+const COPY_DEADLINE: Nanos = Nanos::from_secs(24 * 3600);
 
 pub(super) fn declare(tables: &Tables) -> Vec<Operation> {
     let mut all = Vec::new();
@@ -103,7 +103,7 @@ fn of_removal(application: &Application, id: OperationId) -> Operation {
     Operation {
         owner: application.owner(),
         progress: "stopping its tasks".to_owned(),
-        patience: Some(PATIENCE),
+        progress_deadline: Some(PROGRESS_DEADLINE),
         claims: claims.chain([(Resource::Application(application.id), Shared)]).collect(),
         priority: Priority::Emergency,
         // A user may deploy the application again at once.
@@ -133,7 +133,7 @@ fn of_test(tables: &Tables, copy: &Application, run: &TestRun) -> Operation {
         claims: tested.map(|original| (Resource::NextBackupTest(original), Exclusive)).into_iter().collect(),
         progress: progress.to_owned(),
         is_final: run.phase == TestPhase::Removing,
-        patience: (run.phase == TestPhase::Removing).then_some(PATIENCE),
+        progress_deadline: (run.phase == TestPhase::Removing).then_some(PROGRESS_DEADLINE),
         ..Operation::new(
             ids::same(copy.id.to_bytes()),
             OperationKind::BackupTest,
@@ -180,7 +180,7 @@ fn of_adoption(tables: &Tables, adoption: &Adoption) -> Option<Operation> {
         Operation::new(ids::of_adoption(adoption), OperationKind::Adoption, subject, title, adoption.since);
     progress.clone_into(&mut header.progress);
     header.is_final = adoption.phase > AdoptionPhase::Starting;
-    header.patience = Some(if adoption.phase == AdoptionPhase::Copying { COPY_PATIENCE } else { PATIENCE });
+    header.progress_deadline = Some(if adoption.phase == AdoptionPhase::Copying { COPY_DEADLINE } else { PROGRESS_DEADLINE });
     header.claims.extend(
         adoption
             .docker

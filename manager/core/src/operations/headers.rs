@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use skep_model::operation::{OperationResult, OperationState};
-use skep_model::service::{UpdateObstacle, UpdateState};
+use skep_model::service::{UpdateBlocker, UpdateState};
 use skep_model::{Object, ObjectKey, Operation, OperationId, Service, Timestamp};
 use skep_tables::{Action, Key, Tables, Transaction};
 
@@ -90,7 +90,7 @@ pub(crate) fn end_update(tables: &Tables, tx: &mut Transaction, before: &Service
     let Some(status) = &after.update_status else { return };
     let result = match status.state {
         UpdateState::Updating | UpdateState::RollbackStarted => return,
-        UpdateState::Completed if status.obstacle == Some(UpdateObstacle::FailedMoves) => {
+        UpdateState::Completed if status.blocker == Some(UpdateBlocker::FailedMoves) => {
             OperationResult::Failed(status.message.clone())
         }
         UpdateState::RollbackCompleted if status.is_automatic_rollback => {

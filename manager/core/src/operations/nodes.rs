@@ -10,9 +10,9 @@ use skep_tables::{Key, Tables};
 
 use super::ids;
 
-/// The patience with the steps that only need the managers.
-const PATIENCE: Nanos = Nanos::from_secs(15 * 60);
-const ROTATION_PATIENCE: Nanos = Nanos::from_secs(24 * 3600);
+/// The progress deadline of the steps that only need the managers.
+const PROGRESS_DEADLINE: Nanos = Nanos::from_secs(15 * 60);
+const ROTATION_DEADLINE: Nanos = Nanos::from_secs(24 * 3600);
 
 pub(super) fn declare(tables: &Tables) -> Vec<Operation> {
     let mut all = Vec::new();
@@ -40,7 +40,7 @@ pub(super) fn declare(tables: &Tables) -> Vec<Operation> {
             Operation::new(ids::of_rotation(root), OperationKind::CaRotation, subject, title, Timestamp::NEVER);
         all.push(Operation {
             progress: "renewing the certificates of all nodes".to_owned(),
-            patience: Some(ROTATION_PATIENCE),
+            progress_deadline: Some(ROTATION_DEADLINE),
             ..rotation
         });
     }
@@ -103,7 +103,7 @@ fn of_drain(node: &Node, drain: &Drain) -> Operation {
 fn of_removal(node: &Node, request: &RemovalRequest) -> Operation {
     Operation {
         progress: "stopping its tasks, and fetching its logs".to_owned(),
-        patience: Some(Nanos(request.timeout.0.saturating_add(PATIENCE.0))),
+        progress_deadline: Some(Nanos(request.timeout.0.saturating_add(PROGRESS_DEADLINE.0))),
         // Even the removal of a worker can demote a manager, to keep their number odd.
         claims: [
             (Resource::Node(node.id), Shared),
@@ -126,7 +126,7 @@ fn of_demotion(node: &Node) -> Operation {
     let title = format!("demotion of {}", node.display_name());
     Operation {
         progress: "leaving the Raft group".to_owned(),
-        patience: Some(PATIENCE),
+        progress_deadline: Some(PROGRESS_DEADLINE),
         claims: [(Resource::Node(node.id), Shared), (Resource::Quorum, Shared)].into(),
         ..Operation::new(
             ids::of_demotion(node),

@@ -9,9 +9,9 @@ use skep_model::{ManagedVolumeId, NodeId, NodeState, ObjectKey, Operation, Opera
 use skep_tables::Tables;
 
 /// Only the nodes know how many bytes they have copied, so this must suffice for a large volume on a slow link.
-const COPY_PATIENCE: Nanos = Nanos::from_secs(24 * 3600);
-/// The patience while services are stopped.
-const STOP_PATIENCE: Nanos = Nanos::from_secs(15 * 60);
+const COPY_DEADLINE: Nanos = Nanos::from_secs(24 * 3600);
+/// The progress deadline while services are stopped.
+const STOP_DEADLINE: Nanos = Nanos::from_secs(15 * 60);
 
 pub(super) fn declare(tables: &Tables) -> Vec<Operation> {
     let unfinished = tables.volume_operations.iter().filter(|operation| !operation.phase.has_ended());
@@ -39,7 +39,7 @@ pub(crate) fn of_volume_operation(tables: &Tables, operation: &VolumeOperation) 
         },
         progress: progress(tables, operation),
         is_final: operation.phase == Phase::Starting,
-        patience: Some(if operation.phase.stops_users() { STOP_PATIENCE } else { COPY_PATIENCE }),
+        progress_deadline: Some(if operation.phase.stops_users() { STOP_DEADLINE } else { COPY_DEADLINE }),
         claims: claims(tables, operation).into_iter().collect(),
         priority: match operation.request {
             Request::Promote { .. } => Priority::Emergency,

@@ -15,12 +15,12 @@ const KILL_REPORT_TIME: Duration = Duration::from_secs(3600);
 #[must_use]
 pub fn of_condition(node: &Node, kind: ConditionKind, condition: &Condition) -> Problem {
     let name = node.display_name();
-    let restrictions = &node.restrictions;
-    let is_reason = restrictions.is_out_of_service && (kind.is_disk_fault() || kind == ConditionKind::Tunnels);
+    let taints = &node.taints;
+    let is_reason = taints.is_out_of_service && (kind.is_disk_fault() || kind == ConditionKind::Tunnels);
     let state = if is_reason { "is out of service" } else { summary(kind) };
 
     let mut evidence = condition.evidence.clone();
-    if is_reason && !restrictions.kept_tasks.is_empty() {
+    if is_reason && !taints.kept_tasks.is_empty() {
         evidence.push("the tasks that no other node can replace keep running there".to_owned());
     }
     if condition.is_recovering {

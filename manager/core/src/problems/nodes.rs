@@ -39,7 +39,7 @@ pub(super) fn find(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -
         problems.extend(node.trust.refused_at(now).map(|refused| refused_host(tables, node, refused)));
         let mut found = match node.status.state {
             NodeState::Ready => [of_conditions(tables, node, now), of_ready_node(tables, node, reachable)].concat(),
-            NodeState::Down if node.restrictions.is_out_of_service => of_conditions(tables, node, now),
+            NodeState::Down if node.taints.is_out_of_service => of_conditions(tables, node, now),
             NodeState::Down if node.description.tls.expires.is_some_and(|end| end < now) && node.raft.is_none() => {
                 vec![expired(tables, node)]
             }
@@ -105,7 +105,7 @@ fn of_conditions(tables: &Tables, node: &Node, now: Timestamp) -> Vec<Problem> {
             // This has the kind `ProblemKind::Proxy`, like the other reasons for which a node serves no routes.
             (ConditionKind::Proxy, _) => {}
             // The other nodes may be silent because they are down.
-            (ConditionKind::Tunnels, _) if crate::nodes::restrictions::fault(tables, node, now).is_none() => {}
+            (ConditionKind::Tunnels, _) if crate::nodes::taints::fault(tables, node, now).is_none() => {}
             (ConditionKind::DiskFull | ConditionKind::DiskFilling, Some(problem)) => {
                 problem.evidence.push(condition.cause.clone());
                 problem.evidence.extend(condition.evidence.iter().cloned());

@@ -14,7 +14,7 @@ use skep_tables::{Key, Tables};
 
 use super::shortened;
 
-/// The results of [`refusal`] in one state of the cluster. Each takes a look at all nodes, and many
+/// The results of [`refusal`] in one state of the cluster. Each checks all nodes, and many
 /// services have the same requirements.
 #[derive(Default)]
 pub(super) struct Refusals(RefCell<BTreeMap<Vec<u8>, Option<Problem>>>);

@@ -103,7 +103,7 @@ fn of_service(tables: &Tables, service: &Service, now: Timestamp) -> Vec<Option<
     if live.iter().any(|task| task.status.listening_ports.is_empty() && age(task) <= START_TIME) {
         kinds.push(Some(ProblemKind::Ports));
     }
-    if live.iter().any(|task| age(task) < probation(task, &tasks)) {
+    if live.iter().any(|task| age(task) < required_uptime(task, &tasks)) {
         kinds.push(Some(ProblemKind::Tasks));
     }
     kinds
@@ -111,7 +111,7 @@ fn of_service(tables: &Tables, service: &Service, now: Timestamp) -> Vec<Option<
 
 /// Returns how long a task must run to show that it does not crash like those before it: twice as long
 /// as the last of them.
-fn probation(task: &Task, tasks: &[&Task]) -> Duration {
+fn required_uptime(task: &Task, tasks: &[&Task]) -> Duration {
     let mut crashed = failed_with(&task.spec, tasks);
     crashed.retain(|other| other.slot == task.slot && other.status.interruption.is_none());
     let [_, .., last] = crashed[..] else { return Duration::ZERO };

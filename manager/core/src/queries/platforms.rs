@@ -1,4 +1,4 @@
-//! Finds the nodes whose processor cannot run a task's image.
+//! Finds the nodes whose CPU architecture cannot run a task's image.
 
 use skep_model::{Node, TaskSpec};
 use skep_tables::Tables;

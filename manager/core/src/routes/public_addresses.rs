@@ -34,8 +34,8 @@ pub(crate) fn serving_nodes<'a>(tables: &'a Tables, now: Timestamp, wakeup: &mut
 
 /// Returns whether a node that has a proxy can be expected to answer visitors.
 pub(crate) fn can_serve(node: &Node) -> bool {
-    (node.status.state == NodeState::Ready || node.restrictions.is_out_of_service)
-        && !node.restrictions.gets_no_visitors
+    (node.status.state == NodeState::Ready || node.taints.is_out_of_service)
+        && !node.taints.gets_no_visitors
         && !node.description.conditions.contains_key(&ConditionKind::Proxy)
         && !node.description.is_shutting_down
         && !node.is_rebooting()

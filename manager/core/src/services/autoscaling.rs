@@ -109,16 +109,16 @@ fn decide(
     let is_near = (need.replicas / replicas as f64 - 1.0).abs() <= TOLERANCE;
     let needed = if is_near { replicas } else { need.replicas.ceil() as u64 };
     let wanted = needed.min(replicas + replicas.max(STEP_MIN)).clamp(limits.min, limits.max);
-    let mut status = ScalingStatus { surplus: None, obstacle: None, ..before.clone() };
+    let mut status = ScalingStatus { surplus: None, blocker: None, ..before.clone() };
     let mut count = replicas;
     if !(limits.min..=limits.max).contains(&replicas) || (wanted > replicas && can_grow) {
         count = wanted;
     } else if wanted > replicas {
-        status.obstacle = Some("it needs more replicas, but some of the present ones do not run".to_owned());
+        status.blocker = Some("it needs more replicas, but some of the present ones do not run".to_owned());
     } else if needed > limits.max {
-        status.obstacle = Some("it needs more replicas than its maximum".to_owned());
+        status.blocker = Some("it needs more replicas than its maximum".to_owned());
     } else if !need.is_complete {
-        status.obstacle = Some("it does not shrink, because a node has not reported its load".to_owned());
+        status.blocker = Some("it does not shrink, because a node has not reported its load".to_owned());
     } else if wanted < replicas {
         let (since, peak) = before.surplus.map_or((now, wanted), |(since, peak)| (since, peak.max(wanted)));
         match now.end_of_wait(since, SHRINK_DELAY) {
@@ -155,7 +155,7 @@ pub fn explain(service: &Service, now: Timestamp) -> Vec<String> {
         let minutes = since.plus(SHRINK_DELAY).since(now).as_secs().div_ceil(60);
         format!("it shrinks to {peak} in {minutes} min, if the load stays low")
     }));
-    lines.extend(status.obstacle.clone());
+    lines.extend(status.blocker.clone());
     lines
 }
 

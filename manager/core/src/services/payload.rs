@@ -240,7 +240,7 @@ mod tests {
                     started_at: now,
                     completed_at: None,
                     message: String::new(),
-                    obstacle: None,
+                    blocker: None,
                     is_automatic_rollback: false,
                 }),
                 job_status: None,

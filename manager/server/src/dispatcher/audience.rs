@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use skep_manager_core::services::allocator;
 use skep_manager_core::{managed_volumes, routes};
-use skep_model::condition::Restrictions;
+use skep_model::condition::Taints;
 use skep_model::overlay::NetworkObjectKey;
 use skep_model::resources::Platform;
 use skep_model::scaling::ZONE_LABEL;
@@ -142,7 +142,7 @@ impl Audience {
             Object::Node(node) => {
                 self.add_node(earlier, next, node.id);
                 // The settings list the withdrawn nodes, and the managers for the route of the dashboard.
-                if (node.raft.is_some() && routes::dashboard(tables).is_some()) || node.restrictions.gets_no_visitors {
+                if (node.raft.is_some() && routes::dashboard(tables).is_some()) || node.taints.gets_no_visitors {
                     self.for_proxies.insert(NetworkObjectKey::ProxySettings);
                 }
             }
@@ -277,7 +277,7 @@ struct NodeFacts<'a> {
     hostname: &'a str,
     platform: &'a Platform,
     exited_tasks: &'a BTreeSet<TaskId>,
-    restrictions: &'a Restrictions,
+    taints: &'a Taints,
 }
 
 impl<'a> NodeFacts<'a> {
@@ -290,7 +290,7 @@ impl<'a> NodeFacts<'a> {
             hostname: &description.hostname,
             platform: &description.platform,
             exited_tasks: &description.exited_tasks,
-            restrictions: &node.restrictions,
+            taints: &node.taints,
         }
     }
 }

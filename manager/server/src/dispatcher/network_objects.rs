@@ -474,13 +474,13 @@ fn last_resort(tables: &Tables, task: &Task) -> Option<LastResort> {
     let awaits_replacement = task.desired_state == TaskState::Shutdown
         && !task.spec.keeps_data()
         && tables.services.get(task.service_id).is_some_and(is_wanted);
-    let may_serve = task.is_ready() && !task.spec.exclusive && !node.restrictions.is_out_of_service;
+    let may_serve = task.is_ready() && !task.spec.exclusive && !node.taints.is_out_of_service;
     (may_serve && (task.is_runnable() || awaits_replacement)).then_some(LastResort::NodeIsDown)
 }
 
 /// Returns whether the containers of a node can be expected to answer.
 fn keeps_containers(node: &Node) -> bool {
-    (node.status.state != NodeState::Down || node.restrictions.is_out_of_service) && !node.description.is_shutting_down
+    (node.status.state != NodeState::Down || node.taints.is_out_of_service) && !node.description.is_shutting_down
 }
 
 /// Returns the targets in which a task differs from its service.

@@ -36,7 +36,7 @@ pub(super) fn get(tables: &Tables, key: NetworkObjectKey) -> Option<NetworkObjec
                 withdrawn_nodes: tables
                     .nodes
                     .find(Key::Impaired)
-                    .filter(|node| node.restrictions.gets_no_visitors)
+                    .filter(|node| node.taints.gets_no_visitors)
                     .map(|node| node.id)
                     .collect(),
                 floating_ip: floating_ip::holder(tables).map(|holder| (holder.address, holder.node)),

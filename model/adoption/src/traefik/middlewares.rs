@@ -96,7 +96,7 @@ impl Middlewares {
             "ipallowlist.sourcerange" | "ipwhitelist.sourcerange" => {
                 ensure!(
                     route.allow.is_empty() && !all.list(key).is_empty(),
-                    "a route can only have one list of addresses"
+                    "a route can only have one allowlist"
                 );
                 route.allow = all
                     .list(key)
@@ -142,7 +142,7 @@ impl Middlewares {
             ) {
                 (Some(header), _) => respond(header, value),
                 (_, Some(header)) => drop(route.request_headers.insert(header.to_owned(), value.to_owned())),
-                (None, None) => bail!("{key} has no counterpart"),
+                (None, None) => bail!("{key} has no equivalent"),
             },
         }
         Ok(())

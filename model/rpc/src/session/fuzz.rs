@@ -7,12 +7,12 @@ use crate::grpc::{ManagerMessage, WorkerMessage};
 
 const LEN_MAX: usize = 4096;
 
-/// Decodes a stream that arrives in chunks of `piece_len` bytes. Stops at the first error.
-fn decode<M: Message + Default>(stream: &[u8], piece_len: usize) -> (Vec<M>, bool) {
+/// Decodes a stream that arrives in chunks of `chunk_len` bytes. Stops at the first error.
+fn decode<M: Message + Default>(stream: &[u8], chunk_len: usize) -> (Vec<M>, bool) {
     let mut decoder = MessageDecoder::<M> { len_max: LEN_MAX, message: PhantomData };
     let (mut received, mut messages) = (BytesMut::new(), Vec::new());
-    for piece in stream.chunks(piece_len) {
-        received.extend_from_slice(piece);
+    for chunk in stream.chunks(chunk_len) {
+        received.extend_from_slice(chunk);
         loop {
             match decoder.decode(&mut received) {
                 Ok(Some(message)) => messages.push(message),

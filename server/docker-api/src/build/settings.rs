@@ -17,7 +17,7 @@ use crate::image_scope::{ImageNames, ImageScope};
 
 /// The least memory that a build gets by default, in bytes.
 const MEMORY_MIN: i64 = 256 << 20;
-/// The lowest weight for processors, in the unit of `--cpu-shares`.
+/// The lowest weight for CPUs, in the unit of `--cpu-shares`.
 const CPU_SHARES_MIN: u64 = 2;
 
 /// The number of processes and threads in a step of a preview's build.

@@ -242,7 +242,7 @@ fn networks(pid: i32) -> Option<BTreeMap<String, NetworkStats>> {
     Some(links).filter(|links| !links.is_empty())
 }
 
-/// Returns the CPU time of all processors of the host.
+/// Returns the CPU time of all CPUs of the host.
 fn host_cpu_nanos() -> u64 {
     const NANOS_PER_TICK: u64 = 10_000_000;
     let text = fs::read_to_string("/proc/stat").unwrap_or_default();

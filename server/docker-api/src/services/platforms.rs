@@ -1,7 +1,7 @@
-//! Keeps services away from nodes whose processor cannot run their image.
+//! Keeps services away from nodes whose CPU architecture cannot run their image.
 //!
 //! A service's placement lists the platforms of its image even while all nodes can run it, because a node with another
-//! processor may join later.
+//! CPU architecture may join later.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use skep_model::resources::Platform;
 use skep_model::{Node, ServiceSpec};
 use skep_raft_store::Tables;
 
-/// The architectures of images that also run on the 64-bit processors of the same family.
+/// The architectures of images that also run on the 64-bit CPUs of the same family.
 const COMPATIBLE: [(&str, &str); 2] = [("386", "amd64"), ("arm", "arm64")];
 /// Maximum number of nodes that a note names. It counts the others.
 const NAMED_NODES_MAX: usize = 5;

@@ -56,7 +56,7 @@ pub(crate) async fn all(state: State) -> Result<Json<Vec<Finding>>, ApiError> {
     let mut findings = Vec::new();
     for ((_, node), result) in numbered().zip(&results) {
         let mut problems = Vec::from_iter(result.as_ref().err().cloned());
-        // A node that has not got its order has sent nothing.
+        // A node that has not received its order has sent nothing.
         for (number, other) in numbered().filter(|(number, _)| results[usize::from(*number)].is_ok()) {
             let missing = result.iter().flat_map(|failures| &failures.missing).filter(|(sender, _)| *sender == number);
             let mut closed = Vec::from_iter(missing.map(|(_, port)| format!("{port}/udp")));

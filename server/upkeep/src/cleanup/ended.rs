@@ -31,7 +31,8 @@ const IDLE_TIME: Duration = Duration::from_secs(6 * 3600);
 /// The same for an image from a registry, which may be the base of the next build.
 const IDLE_TIME_OF_PULLED: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// The time between two looks at the store. An image that a node has used after the last look stays for [`IDLE_TIME`].
+/// The time between two checks of the store. An image that a node has used after the last check stays for
+/// [`IDLE_TIME`].
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 const CONCURRENT_NODES_MAX: usize = 16;
@@ -48,7 +49,7 @@ pub struct Sweep {
 #[derive(Debug, Default)]
 pub struct UsedImages {
     last_seen: Mutex<BTreeMap<String, Instant>>,
-    /// Whether an image has ended since the leader's last look.
+    /// Whether an image has ended since the leader's last check.
     has_news: AtomicBool,
 }
 

@@ -34,8 +34,8 @@ const UPLOAD_RATE_MIN: u64 = 32 << 10;
 /// The delays before the first retries of a request. After the last one, the error is temporary.
 const RETRY_DELAYS: [Duration; 3] = [Duration::from_millis(500), Duration::from_secs(2), Duration::from_secs(5)];
 /// The time for which a request is repeated if earlier ones have worked. The work that they did should not be lost.
-const PATIENCE: Duration = Duration::from_secs(300);
-const PATIENT_DELAY: Duration = Duration::from_secs(10);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
+const LATE_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The maximum length of an error code in a message.
 const CODE_LEN_MAX: usize = 64;
 
@@ -130,8 +130,8 @@ impl S3 {
                 }
                 Err(error) => error,
             };
-            let is_patient = self.has_worked.load(Ordering::Relaxed) && start.elapsed() < PATIENCE;
-            let delay = delays.next().or_else(|| is_patient.then_some(PATIENT_DELAY));
+            let may_retry = self.has_worked.load(Ordering::Relaxed) && start.elapsed() < RETRY_TIMEOUT;
+            let delay = delays.next().or_else(|| may_retry.then_some(LATE_RETRY_DELAY));
             std::thread::sleep(delay.filter(|_| error.is_temporary).ok_or(error)?);
         }
     }

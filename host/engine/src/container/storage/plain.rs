@@ -331,7 +331,7 @@ impl FileChangeCollector<'_> {
         Ok(())
     }
 
-    /// Copies the attributes of directories that already existed in the image to their counterparts
+    /// Copies the attributes of directories that already existed in the image to their equivalents
     /// in `upper`. Call this last, because creating files changes the times of a directory.
     fn finish(&self, dir: &Path) -> io::Result<()> {
         for entry in fs::read_dir(self.upper.join(dir))? {

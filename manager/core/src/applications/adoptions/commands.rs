@@ -28,7 +28,7 @@ use crate::queries::releases::services_of;
 
 /// The effect of an adoption.
 #[derive(Debug)]
-pub struct AdoptionPreview {
+pub struct AdoptionPlan {
     pub copies: Vec<AdoptedCopy>,
     pub warnings: Vec<String>,
     /// The cluster right after the deployment.
@@ -55,13 +55,13 @@ fn require_none_running(tables: &Tables, name: &str) -> Result<(), ControlError>
 /// - A node with Docker's containers does not exist or is down, or another adoption has the same containers.
 /// - A volume or bind mount cannot be taken over on the node that has its files.
 /// - The deployment would be refused: see [`dry_run`](crate::applications::dry_run()).
-pub fn preview(tables: &Tables, request: &AdoptionRequest, now: Timestamp) -> Result<AdoptionPreview, ControlError> {
+pub fn dry_run(tables: &Tables, request: &AdoptionRequest, now: Timestamp) -> Result<AdoptionPlan, ControlError> {
     add_copies(&mut Draft::new(tables, now), &with_files_nodes(request))
 }
 
 pub(crate) fn start(draft: &mut Draft<'_>, id: AdoptionId, request: &AdoptionRequest) -> Result<Outcome, ControlError> {
     let request = &with_files_nodes(request);
-    let AdoptionPreview { copies, .. } = add_copies(draft, request)?;
+    let AdoptionPlan { copies, .. } = add_copies(draft, request)?;
     let name = &request.deployment.application;
     if let Some(earlier) = draft.tables().adoptions.by_name(name) {
         draft.delete(ObjectKey::Adoption(earlier.id))?;
@@ -77,7 +77,7 @@ pub(crate) fn start(draft: &mut Draft<'_>, id: AdoptionId, request: &AdoptionReq
         request: SecretBytes::new(encoding::encode(request)),
         steps: BTreeMap::new(),
         last_step: 0,
-        obstacle: String::new(),
+        blocker: String::new(),
         error: None,
         stopped_at: Timestamp::NEVER,
         is_open: false,
@@ -159,7 +159,7 @@ fn check_start(tables: &Tables, request: &AdoptionRequest) -> Result<(), Control
 }
 
 /// Adds an incomplete copy for each directory that becomes a volume, and tries the rest of the adoption out.
-fn add_copies(draft: &mut Draft<'_>, request: &AdoptionRequest) -> Result<AdoptionPreview, ControlError> {
+fn add_copies(draft: &mut Draft<'_>, request: &AdoptionRequest) -> Result<AdoptionPlan, ControlError> {
     check_start(draft.tables(), request)?;
     let now = draft.now();
     let try_deployment = |trial: &mut Draft<'_>| {
@@ -207,7 +207,7 @@ fn add_copies(draft: &mut Draft<'_>, request: &AdoptionRequest) -> Result<Adopti
     warnings.extend(deployed.notes.warnings.iter().cloned());
     warnings.sort();
     warnings.dedup();
-    Ok(AdoptionPreview { copies, warnings, deployed })
+    Ok(AdoptionPlan { copies, warnings, deployed })
 }
 
 /// Keeps each service that uses files of one host on that host. The client only knows its own.

@@ -89,7 +89,7 @@ fn advance(draft: &mut Draft<'_>, mut adoption: Adoption, wakeup: &mut NextWakeu
 pub(super) fn enter(draft: &mut Draft<'_>, mut adoption: Adoption, phase: Phase) -> Result<(), ControlError> {
     adoption.phase = phase;
     adoption.since = draft.now();
-    adoption.obstacle.clear();
+    adoption.blocker.clear();
     adoption.steps.clear();
     if phase != Phase::Starting && !phase.has_ended() {
         adoption.last_step += 1;
@@ -120,7 +120,7 @@ fn check_steps(
 ) -> Option<Result<(), String>> {
     let can_give_up = !matches!(adoption.phase, Phase::Removing | Phase::Returning);
     let mut errors = Vec::new();
-    let mut obstacle = None;
+    let mut blocker = None;
     let mut is_waiting = false;
     for (id, step) in adoption.steps.iter_mut().filter(|(_, step)| step.state != StepState::Done) {
         let Some(node) = tables.nodes.get(*id) else {
@@ -136,7 +136,7 @@ fn check_steps(
                 continue;
             }
             StepState::Failed { message, at, .. } => {
-                obstacle = Some(format!("node {name}: {message}"));
+                blocker = Some(format!("node {name}: {message}"));
                 let delay = if step.retries < RETRIES_MAX { RETRY_DELAY } else { LATE_RETRY_DELAY };
                 if wakeup.has_passed(at, delay, now) {
                     adoption.last_step += 1;
@@ -145,17 +145,17 @@ fn check_steps(
                 }
             }
             StepState::Ordered if node.status.state == NodeState::Down => {
-                obstacle = Some(format!("node {name} is down"));
+                blocker = Some(format!("node {name} is down"));
                 if can_give_up && wakeup.has_passed(node.status.since, NODE_TIMEOUT, now) {
                     errors.push(format!("node {name} is down"));
                 }
             }
-            StepState::Ordered if step.retries > 0 => obstacle = obstacle.or_else(|| Some(adoption.obstacle.clone())),
+            StepState::Ordered if step.retries > 0 => blocker = blocker.or_else(|| Some(adoption.blocker.clone())),
             StepState::Ordered | StepState::Done => {}
         }
         is_waiting = true;
     }
-    adoption.obstacle = obstacle.unwrap_or_default();
+    adoption.blocker = blocker.unwrap_or_default();
     match errors.into_iter().next() {
         Some(error) if can_give_up || !is_waiting => Some(Err(error)),
         _ if is_waiting => None,

@@ -206,7 +206,7 @@ fn files_that_are_used_in_place_keep_their_node_and_are_not_split() {
     request.sources[1].path = "/docker".into();
     request.sources.iter_mut().for_each(|source| source.kind = SourceKind::Bind);
     let site = Site::new();
-    let plan = |request: &AdoptionRequest| preview(&site.world.tables, request, site.world.now).unwrap();
+    let plan = |request: &AdoptionRequest| dry_run(&site.world.tables, request, site.world.now).unwrap();
     assert_eq!(plan(&request).deployed.after.services[1].spec.task_template.files_node, Some(NodeId::from_u128(2)));
     assert_eq!(plan(&request).copies.len(), 1);
 

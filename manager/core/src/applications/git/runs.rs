@@ -71,7 +71,7 @@ pub fn waiting_reason(tables: &Tables, source: &GitSource, branch: &GitBranch) -
         return Some("the repository cannot be read".to_owned());
     }
     let Some(found) = target(tables, source, branch) else {
-        return previews::obstacle(tables, tables.applications.get(source.application)?);
+        return previews::failed_precondition(tables, tables.applications.get(source.application)?);
     };
     // A user's deployment may replace some operations. A push waits for all of them.
     match operations::admit(&operations::deployment_of(found), &operations::running(tables)) {

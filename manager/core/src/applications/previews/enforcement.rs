@@ -15,7 +15,7 @@ use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
 use crate::queries::releases::{releases, services_of};
 
-/// Returns whether a preview was stopped, has not got its data, or only has releases that have not worked.
+/// Returns whether a preview was stopped, has not received its data, or only has releases that have not worked.
 #[must_use]
 pub fn has_failed(tables: &Tables, application: &Application) -> bool {
     let Some(preview) = application.preview() else { return false };
@@ -57,7 +57,7 @@ pub(super) fn step(draft: &mut Draft<'_>, application: &Application, preview: &P
         return draft.put(Application {
             current: 0,
             rollout: None,
-            probations: Vec::new(),
+            monitoring_windows: Vec::new(),
             images: Vec::new(),
             ..application.with_preview(stopped)
         });

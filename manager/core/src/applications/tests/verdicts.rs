@@ -174,7 +174,7 @@ fn release_is_not_blamed_for_the_condition_of_a_node() {
 }
 
 #[test]
-fn probation_goes_on_after_a_failed_hotfix() {
+fn monitoring_window_goes_on_after_a_failed_hotfix() {
     let mut released = Site::released_after(0);
     released.visit(2, many(0), many(20));
     up(&mut released.world, routed("bad", 80));

@@ -6,7 +6,7 @@ use skep_model::volume_operation::{Phase, Request};
 use skep_model::volume_policy::{StandbyPolicy, VolumePolicy};
 
 use super::*;
-use crate::nodes::restrictions;
+use crate::nodes::taints;
 use crate::problems::task_counts;
 use crate::services::leases;
 
@@ -17,7 +17,7 @@ fn report(lab: &mut Lab, numbers: &[u128], kind: ConditionKind) {
             let condition = Condition { peers: [1, 3].map(node).into(), ..Condition::default() };
             lab.world.node(number, |node| node.description.conditions = [(kind, condition)].into());
         }
-        lab.world.write(restrictions::plan(&lab.world.tables, lab.world.now).actions);
+        lab.world.write(taints::plan(&lab.world.tables, lab.world.now).actions);
         lab.pass(2);
     }
 }
@@ -45,7 +45,7 @@ fn fault_of_most_nodes_or_a_mere_shortage_moves_nothing() {
         let before = lab.world.running();
         report(&mut lab, numbers, kind);
         assert_eq!((out_of_service(&lab), lab.world.running()), (0, before));
-        let is_avoided = lab.world.tables.nodes.get(node(1)).unwrap().restrictions.is_last_resort;
+        let is_avoided = lab.world.tables.nodes.get(node(1)).unwrap().taints.is_last_resort;
         assert_eq!(is_avoided, !kind.is_disk_fault());
     }
 }
@@ -93,7 +93,7 @@ fn volume_that_cannot_move_off_broken_tunnels_stays_with_all_of_its_writes() {
     lab.error = |_, _| Some(WorkError { message: "timed out".into(), is_temporary: true });
     report(&mut lab, &[2], ConditionKind::Tunnels);
     assert_eq!(out_of_service(&lab), 1);
-    let kept = Vec::from_iter(lab.world.tables.nodes.get(node(2)).unwrap().restrictions.kept_tasks.clone());
+    let kept = Vec::from_iter(lab.world.tables.nodes.get(node(2)).unwrap().taints.kept_tasks.clone());
     assert_eq!(kept.len(), 1);
     assert_eq!(task_counts(&lab.world.tables, lab.world.tables.services.by_name("db").unwrap()).running, 1);
     assert!(lab.messages().contains("does not fail over: the disk of node n2 works"), "{}", lab.messages());
@@ -126,19 +126,19 @@ fn last_task_behind_broken_tunnels_starts_again_after_a_crash() {
     let mut lab = Lab::with(spec("db", 1, None));
     add_site(&mut lab);
     report(&mut lab, &[2], ConditionKind::Tunnels);
-    let restrictions = |lab: &Lab| lab.world.tables.nodes.get(node(2)).unwrap().restrictions.clone();
-    let first = restrictions(&lab).kept_tasks.pop_first().unwrap();
+    let taints = |lab: &Lab| lab.world.tables.nodes.get(node(2)).unwrap().taints.clone();
+    let first = taints(&lab).kept_tasks.pop_first().unwrap();
 
     let mut crashed = skep_model::Task::clone(lab.world.tables.tasks.get(first).unwrap());
     crashed.status.state = TaskState::Failed;
     lab.world.write(vec![Action::Update(crashed.into())]);
     report(&mut lab, &[], ConditionKind::Tunnels);
-    assert!(!restrictions(&lab).is_out_of_service);
+    assert!(!taints(&lab).is_out_of_service);
 
     // The node opens a new session, starts the task, and is taken out of service again.
     lab.world.node(2, |node| node.status.state = NodeState::Ready);
     report(&mut lab, &[], ConditionKind::Tunnels);
-    let second = restrictions(&lab).kept_tasks.pop_first().unwrap();
+    let second = taints(&lab).kept_tasks.pop_first().unwrap();
     assert_eq!(lab.world.tables.tasks.get(second).unwrap().service_name, "db");
 }
 
@@ -156,7 +156,7 @@ fn standby_copy_on_a_full_disk_is_no_substitute() {
     let mut lab = with_failover();
     report(&mut lab, &[1, 3], ConditionKind::DiskFull);
     report(&mut lab, &[2], ConditionKind::DiskHangs);
-    assert_eq!(lab.world.tables.nodes.get(node(2)).unwrap().restrictions.kept_tasks.len(), 1);
+    assert_eq!(lab.world.tables.nodes.get(node(2)).unwrap().taints.kept_tasks.len(), 1);
 }
 
 fn with_failover() -> Lab {

@@ -152,7 +152,7 @@ pub(super) fn check<'a>(
         if node.description.boot.is_none() {
             return Err(ControlError::invalid(format!("the Skep on node {name} is too old: run 'skep upgrade' first")));
         }
-        if let Some(reason) = obstacle(tables, quorum, node, options) {
+        if let Some(reason) = failed_precondition(tables, quorum, node, options) {
             return Err(ControlError::invalid(format!("cannot reboot {name}: {reason}")));
         }
         nodes.push(&**node);
@@ -201,7 +201,7 @@ pub(super) fn missing_managers(quorum: &Quorum, node: &Node) -> Option<String> {
 }
 
 /// Returns the reason why the other nodes could not do without `node` for as long as a reboot takes.
-pub(super) fn obstacle(tables: &Tables, quorum: &Quorum, node: &Node, options: &RebootOptions) -> Option<String> {
+pub(super) fn failed_precondition(tables: &Tables, quorum: &Quorum, node: &Node, options: &RebootOptions) -> Option<String> {
     if let Some(reason) = missing_managers(quorum, node) {
         return Some(reason);
     }

@@ -13,7 +13,7 @@ use skep_model::volume_operation::Phase;
 use skep_model::{Node, NodeState, OperationId, Service, Task, TaskState, Timestamp, VolumeOperation};
 use skep_tables::{Tables, Transaction};
 
-use super::commands::{broken_services, missing_managers, obstacle};
+use super::commands::{broken_services, missing_managers, failed_precondition};
 use super::{current, enter, series, with_reboot};
 use crate::managed_volumes::{derive_id, evacuation};
 use crate::nodes::awaited;
@@ -215,12 +215,12 @@ impl Step<'_> {
         if self.node.status.state != NodeState::Ready {
             return Some("waiting for the node, which is down".to_owned());
         }
-        let obstacle = match &self.reboot.kind {
+        let failed_precondition = match &self.reboot.kind {
             // One or two managers have no quorum while a daemon restarts. That takes seconds, and cannot be avoided.
             MaintenanceKind::Upgrade { .. } => missing_managers(self.quorum, self.node),
-            MaintenanceKind::Reboot(options) => obstacle(self.tables, self.quorum, self.node, options),
+            MaintenanceKind::Reboot(options) => failed_precondition(self.tables, self.quorum, self.node, options),
         };
-        obstacle.map(|reason| format!("waiting, because {reason}")).or_else(|| self.unhealthy_service())
+        failed_precondition.map(|reason| format!("waiting, because {reason}")).or_else(|| self.unhealthy_service())
     }
 
     /// Returns the first service that worked before the series, and does not work yet.

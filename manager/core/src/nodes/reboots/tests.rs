@@ -143,12 +143,12 @@ fn tasks_that_fail_elsewhere_keep_their_node_running() {
 }
 
 #[test]
-fn service_with_a_volume_waits_for_its_node_as_the_preview_says() {
+fn service_with_a_volume_waits_for_its_node_as_the_dry_run_says() {
     let mut site = Site::new(3);
     let home = site.create_database();
     let options = RebootOptions::default();
-    let preview = preview(&site.world.tables, &site.quorum(), &ids(&[home]), &options, site.world.now).unwrap();
-    let effects = preview.nodes[0].1.join("\n");
+    let plan = dry_run(&site.world.tables, &site.quorum(), &ids(&[home]), &options, site.world.now).unwrap();
+    let effects = plan.nodes[0].1.join("\n");
     assert!(effects.starts_with("db is away until the node is back") && !effects.contains("shop"), "{effects}");
 
     start(&mut site, &[home], options).unwrap();

@@ -53,7 +53,7 @@ pub(crate) fn after_loss(before: &Tables, node: &Node, now: Timestamp) -> Tables
     let mut tables = before.clone();
     let status = NodeStatus { state: NodeState::Down, since: now, keeps_tasks_until: now, ..node.status.clone() };
     let mut transaction = Transaction::new(now);
-    transaction.update(Node { status, restrictions: Default::default(), ..node.clone() });
+    transaction.update(Node { status, taints: Default::default(), ..node.clone() });
     tables.apply_to_copy(transaction).expect("the node is from these tables");
     let services = before.tasks_of_node(node.id).filter(|task| task.is_runnable()).map(|task| task.service_id);
     settle(&tables, &services.collect(), now).0

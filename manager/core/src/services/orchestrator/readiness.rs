@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_model::port::Protocol;
-use skep_model::service::{UpdateConfig, UpdateObstacle, UpdateState};
+use skep_model::service::{UpdateConfig, UpdateBlocker, UpdateState};
 use skep_model::task::{RestartCondition, Slot};
 use skep_model::{Service, ServiceSpec, Task, TaskState, Timestamp};
 use skep_tables::Tables;
@@ -222,7 +222,7 @@ fn summarize(service: &Service, counts: &SlotCounts, failed: &[Arc<Task>]) -> (R
         return (Readiness::Scheduled, String::new());
     }
     // The update of a global service waits for paused nodes, which do not count here.
-    let waits_for_paused = update.is_some_and(|update| update.obstacle == Some(UpdateObstacle::PausedNode));
+    let waits_for_paused = update.is_some_and(|update| update.blocker == Some(UpdateBlocker::PausedNode));
     let is_update_over = (!is_updating || waits_for_paused) && !is_paused(service);
     let are_slots_current = running + finished == *wanted && *outdated == 0;
     // One ready task is enough, because the others may be standbys.

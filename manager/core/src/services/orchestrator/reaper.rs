@@ -48,7 +48,7 @@ fn history_limit(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>) -> Option<us
         limit = limit.max(usize::try_from(attempts).unwrap_or(usize::MAX).saturating_add(1));
     }
     // The monitoring window of a release counts crashes in the same way.
-    if limit <= CRASHES_MAX && is_on_probation(plan, cluster) {
+    if limit <= CRASHES_MAX && is_monitored(plan, cluster) {
         limit = CRASHES_MAX + 1;
     }
     Some(limit)
@@ -79,8 +79,8 @@ fn is_abandoned(cluster: &ClusterSnapshot<'_>, task: &Task) -> bool {
 }
 
 /// Returns whether the service belongs to a release that is in its monitoring window.
-fn is_on_probation(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>) -> bool {
-    let mut probations =
-        cluster.tables.applications.find(Key::Changing).flat_map(|application| &application.probations);
-    probations.any(|probation| probation.services.contains(&plan.service.spec.name))
+fn is_monitored(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>) -> bool {
+    let mut windows =
+        cluster.tables.applications.find(Key::Changing).flat_map(|application| &application.monitoring_windows);
+    windows.any(|window| window.services.contains(&plan.service.spec.name))
 }

@@ -157,7 +157,7 @@ impl Scope {
                     self.events.insert(Event::Volumes);
                 }
                 // During a monitoring window, services keep a longer history of tasks.
-                let monitored = application.probations.iter().flat_map(|probation| &probation.services);
+                let monitored = application.monitoring_windows.iter().flat_map(|window| &window.services);
                 self.add_by_name(tables, monitored.map(String::as_str));
             }
             Object::Secret(_)
@@ -243,7 +243,7 @@ fn affects_tasks(before: &Node, after: &Node) -> bool {
     let (old, new) = (&before.description, &after.description);
     before.spec != after.spec
         || before.status != after.status
-        || before.restrictions != after.restrictions
+        || before.taints != after.taints
         || before.role() != after.role()
         || before.is_rebooting() != after.is_rebooting()
         || before.is_moving_tasks() != after.is_moving_tasks()

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use skep_model::constraint::Constraint;
 use skep_model::owner::Author;
-use skep_model::service::UpdateObstacle;
+use skep_model::service::UpdateBlocker;
 use skep_model::task::{Slot, TaskStatus};
 use skep_model::{Availability, Node, NodeId, Service, ServiceMode, ServiceSpec, Task, TaskState};
 
@@ -141,7 +141,7 @@ impl ServicePlan {
 
             // A node that is out of service can still stop its tasks, so they do not wait for it. The primary of a
             // database has to end before a replica takes over.
-            if let Some(node) = node.filter(|node| node.restrictions.is_out_of_service) {
+            if let Some(node) = node.filter(|node| node.taints.is_out_of_service) {
                 if node.is_down_for(task.id) || node.is_drained() {
                     change.advance_desired_state(TaskState::Shutdown);
                 }
@@ -552,7 +552,7 @@ pub(super) fn is_dirty(service: &Service, task: &Task) -> bool {
 
 /// Returns whether the last update of a service was a move, and has stopped because its new tasks failed.
 pub(super) fn has_failed_move(service: &Service) -> bool {
-    service.update_status.as_ref().is_some_and(|status| status.obstacle == Some(UpdateObstacle::FailedMoves))
+    service.update_status.as_ref().is_some_and(|status| status.blocker == Some(UpdateBlocker::FailedMoves))
 }
 
 /// Returns whether a task lacks a setting of the service that only a new task can get.

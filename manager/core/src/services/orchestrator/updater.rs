@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_model::service::{FailureAction, UpdateConfig, UpdateObstacle, UpdateOrder, UpdateState, UpdateStatus};
+use skep_model::service::{FailureAction, UpdateConfig, UpdateBlocker, UpdateOrder, UpdateState, UpdateStatus};
 use skep_model::task::Slot;
 use skep_model::{Service, ServiceSpec, Task, TaskState, Timestamp};
 use skep_tables::Transaction;
@@ -150,7 +150,7 @@ pub(super) fn start(service: &mut Service, now: Timestamp, state: UpdateState, m
         started_at: now,
         completed_at: None,
         message: message.to_owned(),
-        obstacle: None,
+        blocker: None,
         is_automatic_rollback: false,
     });
 }
@@ -172,7 +172,7 @@ fn handle_failure(
     // A move does not change the spec, so there is nothing to roll back or to resume.
     if !plan.service.moving.is_empty() {
         let message = format!("move stopped: {reason}");
-        set_status_with(plan, cluster, UpdateState::Completed, &message, Some(UpdateObstacle::FailedMoves));
+        set_status_with(plan, cluster, UpdateState::Completed, &message, Some(UpdateBlocker::FailedMoves));
         return true;
     }
     match (config.failure_action, rolling_back, previous_version::restored_spec(&plan.service)) {
@@ -226,7 +226,7 @@ fn set_status_with(
     cluster: &ClusterSnapshot<'_>,
     state: UpdateState,
     message: &str,
-    obstacle: Option<UpdateObstacle>,
+    blocker: Option<UpdateBlocker>,
 ) {
     let before = plan.service.update_status.as_ref();
     let status = Some(UpdateStatus {
@@ -236,7 +236,7 @@ fn set_status_with(
         started_at: before.map_or(cluster.now, |status| status.started_at),
         completed_at: (!state.is_in_progress()).then_some(cluster.now),
         message: message.to_owned(),
-        obstacle,
+        blocker,
         is_automatic_rollback: before.is_some_and(|status| status.is_automatic_rollback),
     });
     if plan.service.update_status != status {
@@ -274,22 +274,22 @@ fn finish(
         let slots = progress.slots;
         let message = format!("{name} paused: {failed} of {slots} new tasks failed, and the old ones keep running");
         set_status(plan, cluster, paused, &message);
-    } else if let Some((reason, obstacle)) = waiting_reason(plan, cluster) {
-        set_status_with(plan, cluster, running, &format!("{name} waits: {reason}"), obstacle);
+    } else if let Some((reason, blocker)) = waiting_reason(plan, cluster) {
+        set_status_with(plan, cluster, running, &format!("{name} waits: {reason}"), blocker);
     } else {
         set_status(plan, cluster, completed, &format!("{name} completed"));
     }
 }
 
 /// Returns why a slot does not run the current spec, although the update has done all that it can.
-fn waiting_reason(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>) -> Option<(String, Option<UpdateObstacle>)> {
+fn waiting_reason(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>) -> Option<(String, Option<UpdateBlocker>)> {
     plan.changes.iter().filter(|change| change.is_live()).find_map(|change| match &*change.task {
         task if task.status.state < TaskState::Assigned && !task.status.error.is_empty() => {
             Some((task.status.error.clone(), None))
         }
         task if cluster.is_paused(task.slot) && plan.is_dirty(task) => {
             let host = &cluster.tables.nodes.get(task.node_id?)?.description.hostname;
-            Some((format!("node {host} is paused"), Some(UpdateObstacle::PausedNode)))
+            Some((format!("node {host} is paused"), Some(UpdateBlocker::PausedNode)))
         }
         _ => None,
     })

@@ -89,8 +89,8 @@ fn failed_move_does_not_roll_the_service_back() {
     let service = world.service();
     assert_eq!(service.spec.task_template.force_update, 7);
     assert_eq!(
-        service.update_status.as_ref().unwrap().obstacle,
-        Some(skep_model::service::UpdateObstacle::FailedMoves)
+        service.update_status.as_ref().unwrap().blocker,
+        Some(skep_model::service::UpdateBlocker::FailedMoves)
     );
 }
 

@@ -158,7 +158,7 @@ impl World {
                 started_at: now,
                 completed_at: None,
                 message: String::new(),
-                obstacle: None,
+                blocker: None,
                 is_automatic_rollback: false,
             });
         });

@@ -1,4 +1,4 @@
-//! The processors for which Skep is built.
+//! The CPU architectures for which Skep is built.
 
 use std::fmt;
 
@@ -8,13 +8,13 @@ use crate::remote::RootShell;
 
 /// The architecture of a host or a binary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Processor {
+pub(crate) enum Architecture {
     X86_64,
     Arm64,
 }
 
-impl Processor {
-    /// Returns the processor of a host. Fails if Skep cannot run there.
+impl Architecture {
+    /// Returns the CPU architecture of a host. Fails if Skep cannot run there.
     pub(crate) fn of_host(shell: &RootShell, host: &str) -> anyhow::Result<Self> {
         let system = shell.run("uname -sm", None)?;
         let system = system.trim();
@@ -22,7 +22,7 @@ impl Processor {
         found.with_context(|| format!("{host} runs {system}, but Skep needs Linux on x86-64 or ARM64"))
     }
 
-    /// Returns the processor of a Linux executable, from the first 20 bytes of its ELF header.
+    /// Returns the CPU architecture of a Linux executable, from the first 20 bytes of its ELF header.
     pub(super) fn of_executable(header: &[u8]) -> Option<Self> {
         // The magic number is followed by "64 bits" and "little endian". The field e_machine is at offset 18.
         match header.strip_prefix(b"\x7fELF\x02\x01")?.get(12..14)? {
@@ -33,7 +33,7 @@ impl Processor {
     }
 
     pub(crate) fn from_name(name: &str) -> Option<Self> {
-        [Self::X86_64, Self::Arm64].into_iter().find(|processor| processor.name() == name)
+        [Self::X86_64, Self::Arm64].into_iter().find(|architecture| architecture.name() == name)
     }
 
     /// Returns the name that `uname -m` prints.
@@ -45,7 +45,7 @@ impl Processor {
     }
 }
 
-impl fmt::Display for Processor {
+impl fmt::Display for Architecture {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
             Self::X86_64 => "x86-64",

@@ -1,12 +1,12 @@
 //! Decides which work a node loses because of its conditions (ADR 91).
 //!
-//! The cure must not be worse than the fault: a fault of most nodes restricts none of them, and the last address and the
-//! last task of a service stay in use.
+//! The cure must not be worse than the fault: a fault of most nodes restricts none of them, and the last address and
+//! the last task of a service stay in use.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use skep_model::condition::{Condition, ConditionKind, Restrictions};
+use skep_model::condition::{Condition, ConditionKind, Taints};
 use skep_model::node::NodeStatus;
 use skep_model::{Node, NodeState, Task, TaskId, TaskState, Timestamp, VolumeOperation};
 use skep_tables::{Key, Tables, Transaction};
@@ -16,7 +16,8 @@ use crate::managed_volumes::{failover_after_loss, mounts, unfinished};
 use crate::routes::{self, public_addresses};
 use crate::services::orchestrator::forecast;
 
-/// The number of working nodes that must be silent before a node's own tunnels are at fault. With one, either end may be.
+/// The number of working nodes that must be silent before a node's own tunnels are at fault. With one, either end may
+/// be.
 const WITNESSES_MIN: usize = 2;
 /// The time that the other nodes get to report the same fault. They do not run their tests at the same moment.
 const CONFIRMATION_TIME: Duration = Duration::from_secs(6);
@@ -35,48 +36,48 @@ enum Volumes {
     Stay,
 }
 
-/// Returns the transaction that changes the restrictions of one node. The decision for the next node depends on it.
+/// Returns the transaction that changes the taints of one node. The decision for the next node depends on it.
 #[must_use]
 pub fn plan(tables: &Tables, now: Timestamp) -> Transaction {
     let mut transaction = Transaction::new(now);
     let is_widespread = most_have_faults(tables, now);
     for node in tables.nodes.find(Key::Impaired) {
-        let mut restrictions = decide(tables, node, is_widespread, Volumes::Leave, now);
-        match rescue_step(tables, node, &restrictions, now) {
+        let mut taints = decide(tables, node, is_widespread, Volumes::Leave, now);
+        match rescue_step(tables, node, &taints, now) {
             Rescue::Start(operation) => {
                 transaction.create(*operation);
                 break;
             }
             Rescue::Wait => {
-                restrictions.is_out_of_service = false;
-                restrictions.kept_tasks.clear();
+                taints.is_out_of_service = false;
+                taints.kept_tasks.clear();
             }
             Rescue::Done if matches!(fault(tables, node, now), Some((ConditionKind::Tunnels, _))) => {
-                restrictions = decide(tables, node, is_widespread, Volumes::Stay, now);
+                taints = decide(tables, node, is_widespread, Volumes::Stay, now);
             }
             Rescue::Done => {}
         }
-        if restrictions == node.restrictions {
+        if taints == node.taints {
             continue;
         }
 
         let mut status = node.status.clone();
-        if restrictions.is_out_of_service && status.state == NodeState::Ready {
+        if taints.is_out_of_service && status.state == NodeState::Ready {
             let message = fault(tables, node, now).map(|(_, condition)| condition.cause.clone()).unwrap_or_default();
             status = NodeStatus { state: NodeState::Down, message, since: now, keeps_tasks_until: now, ..status };
-        } else if node.restrictions.is_out_of_service && !restrictions.is_out_of_service {
+        } else if node.taints.is_out_of_service && !taints.is_out_of_service {
             // The node stays down until its next session, like any other. Nothing may fail over in that short time.
             status = NodeStatus { since: now, keeps_tasks_until: now.plus(RETURN_TIME), ..status };
         }
-        transaction.update(Node { restrictions, status, ..Node::clone(node) });
+        transaction.update(Node { taints, status, ..Node::clone(node) });
         break;
     }
     transaction
 }
 
-/// Returns the step that comes before the restrictions `next`. Volumes travel on their own port, so they need no tunnels.
-fn rescue_step(tables: &Tables, node: &Node, next: &Restrictions, now: Timestamp) -> Rescue {
-    let is_leaving = next.is_out_of_service && !node.restrictions.is_out_of_service;
+/// Returns the step that comes before the taints `next`. Volumes travel on their own port, so they need no tunnels.
+fn rescue_step(tables: &Tables, node: &Node, next: &Taints, now: Timestamp) -> Rescue {
+    let is_leaving = next.is_out_of_service && !node.taints.is_out_of_service;
     match (fault(tables, node, now), next.faulty_since) {
         (Some((ConditionKind::Tunnels, _)), Some(since))
             if is_leaving && now.end_of_wait(since, RESCUE_TIME).is_some() =>
@@ -87,27 +88,29 @@ fn rescue_step(tables: &Tables, node: &Node, next: &Restrictions, now: Timestamp
     }
 }
 
-/// Returns whether most nodes have a fault. Its cause is then outside of the nodes, and the others could not take the load.
+/// Returns whether most nodes have a fault. Its cause is then outside of the nodes, and the others could not take the
+/// load.
 fn most_have_faults(tables: &Tables, now: Timestamp) -> bool {
     let nodes = Vec::from_iter(tables.nodes.iter().filter(|node| is_reporting(node)));
     nodes.iter().filter(|node| fault(tables, node, now).is_some()).count() > nodes.len() / 2
 }
 
-fn decide(tables: &Tables, node: &Node, is_widespread: bool, volumes: Volumes, now: Timestamp) -> Restrictions {
+fn decide(tables: &Tables, node: &Node, is_widespread: bool, volumes: Volumes, now: Timestamp) -> Taints {
     if !is_reporting(node) {
-        return Restrictions::default();
+        return Taints::default();
     }
     let Some((kind, _)) = fault(tables, node, now).filter(|_| !is_widespread) else {
-        return Restrictions { is_last_resort: has_shortage(node), ..Restrictions::default() };
+        return Taints { is_last_resort: has_shortage(node), ..Taints::default() };
     };
 
-    let since = node.restrictions.faulty_since.unwrap_or(now);
-    let suspected = Restrictions { is_last_resort: true, faulty_since: Some(since), ..Restrictions::default() };
-    if !node.restrictions.is_out_of_service && now.end_of_wait(since, CONFIRMATION_TIME).is_some() {
+    let since = node.taints.faulty_since.unwrap_or(now);
+    let suspected = Taints { is_last_resort: true, faulty_since: Some(since), ..Taints::default() };
+    if !node.taints.is_out_of_service && now.end_of_wait(since, CONFIRMATION_TIME).is_some() {
         return suspected;
     }
 
-    // A node without tasks only keeps its tunnels for a proxy or the routing mesh. Without tunnels, its test would always pass.
+    // A node without tasks only keeps its tunnels for a proxy or the routing mesh. Without tunnels, its test would
+    // always pass.
     let keeps_tunnels = tables.services.has(Key::Ingress) || routes::proxies(tables).any(|proxy| proxy.node == node.id);
     if kind == ConditionKind::Tunnels && !keeps_tunnels {
         return suspected;
@@ -134,18 +137,18 @@ fn decide(tables: &Tables, node: &Node, is_widespread: bool, volumes: Volumes, n
         if companions.iter().any(has_route) {
             return suspected;
         }
-        if !node.restrictions.is_out_of_service {
+        if !node.taints.is_out_of_service {
             let after = forecast::after_loss(tables, node, now);
             let staying = companions.iter().filter(|task| !volumes.leave_with(&after, task, now));
             kept_tasks.extend(staying.map(|task| task.id));
         }
     }
-    Restrictions { gets_no_visitors: has_other_address, is_out_of_service: true, kept_tasks, ..suspected }
+    Taints { gets_no_visitors: has_other_address, is_out_of_service: true, kept_tasks, ..suspected }
 }
 
 /// Returns whether the stored conditions of a node count. Those of a node that has merely vanished are out of date.
 fn is_reporting(node: &Node) -> bool {
-    node.status.state == NodeState::Ready || node.restrictions.is_out_of_service
+    node.status.state == NodeState::Ready || node.taints.is_out_of_service
 }
 
 /// Returns whether new tasks would probably fail on a node, although its present tasks may work.
@@ -157,7 +160,7 @@ fn has_shortage(node: &Node) -> bool {
 
 /// Returns the condition that keeps the tasks of a node from working, if it has one.
 pub(crate) fn fault<'a>(tables: &Tables, node: &'a Node, now: Timestamp) -> Option<(ConditionKind, &'a Condition)> {
-    let is_restricted = node.restrictions.is_out_of_service || node.restrictions.gets_no_visitors;
+    let is_tainted = node.taints.is_out_of_service || node.taints.gets_no_visitors;
     let is_witness = |peer: &Node| {
         peer.status.state == NodeState::Ready
             && now.end_of_wait(peer.status.since, TUNNEL_SETUP_TIME).is_none()
@@ -167,8 +170,8 @@ pub(crate) fn fault<'a>(tables: &Tables, node: &'a Node, now: Timestamp) -> Opti
     for (&kind, condition) in &node.description.conditions {
         let witnesses =
             condition.peers.iter().filter_map(|&id| tables.nodes.get(id)).filter(|peer| is_witness(peer)).count();
-        let is_isolated = kind == ConditionKind::Tunnels && (is_restricted || witnesses >= WITNESSES_MIN);
-        if (kind.is_disk_fault() || is_isolated) && (is_restricted || !condition.is_recovering) {
+        let is_isolated = kind == ConditionKind::Tunnels && (is_tainted || witnesses >= WITNESSES_MIN);
+        if (kind.is_disk_fault() || is_isolated) && (is_tainted || !condition.is_recovering) {
             return Some((kind, condition));
         }
     }
@@ -191,8 +194,8 @@ fn should_answer_pings(tables: &Tables, node: &Node, now: Timestamp) -> bool {
 fn kept_tasks(tables: &Tables, node: &Node, volumes: Volumes, now: Timestamp) -> BTreeSet<TaskId> {
     let running = running_tasks(tables, node);
     // The set only shrinks: the lease of any other task may have ended already.
-    if node.restrictions.is_out_of_service {
-        return running.map(|task| task.id).filter(|id| node.restrictions.kept_tasks.contains(id)).collect();
+    if node.taints.is_out_of_service {
+        return running.map(|task| task.id).filter(|id| node.taints.kept_tasks.contains(id)).collect();
     }
 
     let after = forecast::after_loss(tables, node, now);

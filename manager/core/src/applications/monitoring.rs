@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_model::application::{ApplicationSpec, Fallback, PROBATION_PERIOD, Probation, Rollout};
+use skep_model::application::{ApplicationSpec, Fallback, MONITORING_PERIOD, MonitoringWindow, Rollout};
 use skep_model::condition::ConditionKind;
 use skep_model::task::{RestartCondition, Slot};
 use skep_model::{Application, NodeState, Service, Task, TaskState, Timestamp};
@@ -26,7 +26,7 @@ const LONG_RUN: Duration = Duration::from_secs(60);
 pub(super) fn find_fault(
     tables: &Tables,
     application: &Application,
-    probation: &Probation,
+    window: &MonitoringWindow,
     now: Timestamp,
 ) -> Option<(Fault, BTreeMap<String, bool>)> {
     // The earlier release would fail in the same way.
@@ -34,10 +34,10 @@ pub(super) fn find_fault(
         return None;
     }
 
-    let changed = probation.services.iter().filter_map(|name| tables.service_of(application.owner(), name));
+    let changed = window.services.iter().filter_map(|name| tables.service_of(application.owner(), name));
     let mut crashes =
-        Vec::from_iter(changed.filter_map(|service| crashes_of(tables, service, probation.started_at, now)));
-    crashes.retain(|found| has_released_version(tables, application, probation, &found.fault.service));
+        Vec::from_iter(changed.filter_map(|service| crashes_of(tables, service, window.started_at, now)));
+    crashes.retain(|found| has_released_version(tables, application, window, &found.fault.service));
     if let Some(index) = crashes.iter().position(|found| found.fails_release) {
         // Services with the same image often crash together, but not at the same moment.
         let recent = crashes.iter().filter(|found| found.fails_release || now.since(found.last_at) < LONG_RUN);
@@ -45,7 +45,7 @@ pub(super) fn find_fault(
         return Some((crashes.swap_remove(index).fault, failing));
     }
 
-    let requests = probation.failing_requests.as_ref().filter(|_| probation.release == application.current)?;
+    let requests = window.failing_requests.as_ref().filter(|_| window.release == application.current)?;
     let service = tables.service_of(application.owner(), &requests.service)?.clone();
     let fault = Fault { service, detail: requests.cause.clone(), task: None };
     Some((fault, [(requests.service.clone(), !requests.is_outage)].into()))
@@ -75,7 +75,8 @@ fn has_sick_node(tables: &Tables, application: &Application) -> bool {
     of_tasks.any(harms_tasks) || has_routes && of_proxies.any(|&kind| kind == ConditionKind::Tunnels)
 }
 
-/// Returns the fallback of a rollout, with the jobs that have completed in it. A service that runs once counts as a job.
+/// Returns the fallback of a rollout, with the jobs that have completed in it. A service that runs once counts as a
+/// job.
 pub(super) fn fallback_of(tables: &Tables, application: &Application, rollout: &Rollout) -> Option<Fallback> {
     let mut fallback = rollout.fallback.clone()?;
     for service in services_of(tables, application).filter(|service| service.spec.schedule.is_none()) {
@@ -101,7 +102,7 @@ pub(super) fn failing_services(tables: &Tables, application: &Application, now: 
             && readiness::assess(tables, service, now, 0).readiness == Readiness::Failed
     };
     let is_crashing = |service: &Arc<Service>| {
-        let crashes = crashes_of(tables, service, now.minus(PROBATION_PERIOD), now);
+        let crashes = crashes_of(tables, service, now.minus(MONITORING_PERIOD), now);
         crashes.is_some_and(|found| found.fails_release && now.since(found.last_at) < LONG_RUN)
     };
     let failing =
@@ -109,7 +110,7 @@ pub(super) fn failing_services(tables: &Tables, application: &Application, now: 
     failing.map(|service| service.spec.name.clone()).collect()
 }
 
-/// The crashes of a service in the [`PROBATION_PERIOD`] after some time.
+/// The crashes of a service in the [`MONITORING_PERIOD`] after some time.
 struct Crashes {
     fault: Fault,
     last_at: Timestamp,
@@ -120,7 +121,7 @@ struct Crashes {
 }
 
 fn crashes_of(tables: &Tables, service: &Arc<Service>, start: Timestamp, now: Timestamp) -> Option<Crashes> {
-    let period = start..=start.plus(PROBATION_PERIOD);
+    let period = start..=start.plus(MONITORING_PERIOD);
     // Exit code 0 is no crash: many queue workers exit after a while on purpose, and rely on their restart.
     let has_crashed =
         |task: &Arc<Task>| task.status.state == TaskState::Failed && period.contains(&task.meta.updated_at);
@@ -180,8 +181,8 @@ fn dependencies_up_since(tables: &Tables, service: &Service) -> Option<Timestamp
 }
 
 /// Returns whether neither a later release nor a user has changed the tasks of a service.
-fn has_released_version(tables: &Tables, application: &Application, probation: &Probation, service: &Service) -> bool {
+fn has_released_version(tables: &Tables, application: &Application, window: &MonitoringWindow, service: &Service) -> bool {
     let template = |spec: &ApplicationSpec| Some(spec.service(&service.spec.name)?.spec.task_template.clone());
-    let released = release(tables, application, probation.release).and_then(|release| template(&release.spec));
+    let released = release(tables, application, window.release).and_then(|release| template(&release.spec));
     released == template(&services::snapshot(tables, application, &[]))
 }

@@ -18,7 +18,7 @@ use crate::services::orchestrator::overlaps_on_reboot;
 
 /// The effects of a series of reboots, if the tasks stay where they are until then.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RebootPreview {
+pub struct RebootPlan {
     /// The name of each node, and what its reboot interrupts.
     pub nodes: Vec<(String, Vec<String>)>,
     pub warnings: Vec<String>,
@@ -35,43 +35,43 @@ pub struct RebootPreview {
 /// - One of the nodes does not exist or is down.
 /// - Too many managers are down to keep the quorum during a reboot.
 /// - `force` is not set, and another node is down, or the node is one of only one or two managers.
-pub fn preview(
+pub fn dry_run(
     tables: &Tables,
     quorum: &Quorum,
     ids: &[NodeId],
     options: &RebootOptions,
     now: Timestamp,
-) -> Result<RebootPreview, ControlError> {
+) -> Result<RebootPlan, ControlError> {
     let nodes = check(tables, quorum, ids, options)?;
-    let mut preview = RebootPreview::default();
+    let mut plan = RebootPlan::default();
     for &node in &nodes {
         let mut effects = service_effects(tables, node, options);
         effects.extend(domain_effect(tables, node, now));
         if quorum.votes(node) && !quorum.can_spare_a_manager() {
             effects.push("the cluster takes no commands until the node is back".to_owned());
         }
-        preview.nodes.push((node.display_name(), effects));
+        plan.nodes.push((node.display_name(), effects));
     }
     let broken = shortened(broken_services(tables, now).map(|service| service.spec.name.clone()));
     if !broken.is_empty() {
         let names = broken.join(", ");
-        preview.warnings.push(format!("nothing waits for {names}, because they have problems already: see 'skep why'"));
+        plan.warnings.push(format!("nothing waits for {names}, because they have problems already: see 'skep why'"));
     }
     if options.move_volumes && nodes.len() > 1 {
-        preview
+        plan
             .warnings
             .push("a volume that moves to a node that reboots later moves again, with another pause".to_owned());
     }
     if floating_ip::holder(tables).is_some_and(|holder| ids.contains(&holder.node)) {
-        preview.warnings.push("each move of the floating address ends the connections that are open to it".to_owned());
+        plan.warnings.push("each move of the floating address ends the connections that are open to it".to_owned());
     }
     let is_locked = tables.cluster().is_some_and(|cluster| cluster.spec.encryption_config.auto_lock_managers);
     if is_locked && nodes.iter().any(|node| node.raft.is_some()) {
-        preview
+        plan
             .warnings
             .push("the managers are locked: after its reboot, each waits for 'skep swarm unlock'".to_owned());
     }
-    Ok(preview)
+    Ok(plan)
 }
 
 fn service_effects(tables: &Tables, node: &Node, options: &RebootOptions) -> Vec<String> {
