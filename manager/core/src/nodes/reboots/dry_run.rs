@@ -30,7 +30,7 @@ pub struct RebootPlan {
 ///
 /// Fails if the leader would refuse the reboots:
 ///
-/// - Other reboots are running.
+/// - Other reboots or an upgrade are running.
 /// - The list of nodes is empty, too long or has duplicates, the command is too long, or the timeout is negative.
 /// - One of the nodes does not exist or is down.
 /// - Too many managers are down to keep the quorum during a reboot.
