@@ -41,7 +41,7 @@ def start_browser(stack):
     global browser
     options = webdriver.ChromeOptions()
     for option in ["headless=new", "no-sandbox", "disable-gpu", "disable-dev-shm-usage", "no-proxy-server", "hide-scrollbars",
-                   "ignore-certificate-errors", "host-resolver-rules=MAP *.test 127.0.0.1", "window-size=1200,900",
+                   "ignore-certificate-errors", "host-resolver-rules=MAP *.test 127.0.0.1", "window-size=1280,900",
                    f"user-data-dir={DIRECTORY}/browser"]:
         options.add_argument(f"--{option}")
     options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
@@ -80,7 +80,30 @@ def confirm(selector):
     browser.switch_to.alert.accept()
 
 
-def screenshot(name, scheme="light", width=1200):
+def cut_headings():
+    """Returns the headings that do not fit into their boxes, or that only appear after scrolling sideways."""
+    script = """
+        const isCut = (heading) => {
+            const range = document.createRange();
+            range.selectNodeContents(heading);
+            const end = range.getBoundingClientRect().right;
+            const boxEnd = heading.getBoundingClientRect().right - parseFloat(getComputedStyle(heading).paddingRight);
+            const visibleEnd = (heading.closest(".card") ?? document.body).getBoundingClientRect().right;
+            return end > Math.min(boxEnd, visibleEnd) + 0.1;
+        };
+        const cut = [];
+        // Few visitors have the font Inter. DejaVu Sans, the default of many Linux systems, is much wider.
+        for (const font of ["DejaVu Sans", ""]) {
+            document.body.style.fontFamily = font;
+            const headings = [...document.querySelectorAll("h1, h2, thead th, figcaption")];
+            cut.push(...headings.filter(heading => heading.checkVisibility() && isCut(heading)).map(heading => heading.innerText));
+        }
+        return cut;
+    """
+    return browser.execute_script(script)
+
+
+def screenshot(name, scheme="light", width=1280):
     if not SCREENSHOTS:
         return
     browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": [{"name": "prefers-color-scheme", "value": scheme}]})

@@ -8,7 +8,8 @@ import subprocess
 import threading
 import time
 
-from chromium import DAEMONS, DIRECTORY, confirm, find, follow, link_in, open_tunnel, screenshot, see, skep, start_browser, text, wait
+from chromium import (DAEMONS, DIRECTORY, confirm, cut_headings, find, follow, link_in, open_tunnel, screenshot, see, skep,
+                      start_browser, text, wait)
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 
@@ -134,6 +135,14 @@ def type_in_a_terminal_on_another_node():
     assert not errors, errors
 
 
+def read_all_headings_on_a_laptop():
+    assert browser.execute_script("return innerWidth") == 1280
+    for path in ["", "applications/shop", "services/shop_web", "nodes", "volumes", "routes", "jobs", "history", "audit-log"]:
+        browser.get(f"{site}/{path}")
+        assert text("h1"), path
+        assert not cut_headings(), (path, cut_headings())
+
+
 def show_markup_as_text():
     skep("service", "create", "-d", "--name", "markup", "busybox", "sh", "-c", f"echo '{MARKUP}'; exit 1")
     for path, selector in [("", ".problem pre"), ("services/markup", ".lines")]:
@@ -254,6 +263,7 @@ with contextlib.ExitStack() as cleanup:
     read_the_log_of_a_crashed_task()
     search_scale_and_restart()
     type_in_a_terminal_on_another_node()
+    read_all_headings_on_a_laptop()
     show_markup_as_text()
     resist_another_site()
     notice_a_release_that_was_rolled_back()
