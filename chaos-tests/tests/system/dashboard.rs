@@ -1,6 +1,6 @@
 //! Tests the dashboard in Chromium. Scripts in Python have the steps.
 //!
-//! With `SKEP_SCREENSHOTS=DIRECTORY`, the test also takes the screenshots for the documentation.
+//! With `SKEP_SCREENSHOTS=DIRECTORY`, the tests also take the screenshots for the documentation.
 //! `SKEP_CHART_SECONDS=200` gives the charts time to fill.
 
 use std::path::Path;
@@ -29,6 +29,16 @@ fn team_finds_last_night_s_crash_among_twenty_applications() {
     }
     cluster.form_swarm(1);
     run_script(&cluster, "dashboard_past.py");
+}
+
+/// Takes the README's pictures, after seven minutes of traffic.
+#[test]
+fn overview_shows_the_traffic_of_several_applications() {
+    require_root!();
+    if std::env::var_os("SKEP_SCREENSHOTS").is_none() || !has_browser() {
+        return;
+    }
+    run_script(&TestCluster::swarm(3, 3), "dashboard_picture.py");
 }
 
 fn has_browser() -> bool {
