@@ -435,8 +435,7 @@ async fn post_update_with_query(
         RegistryAuthUpdate::Set(header) => Some(header),
     };
     // By default, the daemon keeps the fields that Docker's clients leave out.
-    let remove = "remove=Routes,Schedule,VolumePolicies,Exclusive,FreshVolumes,Autoscale,Prefer,Ready,PortLimits";
-    let path = format!("/services/{}/update?version={}{query}&{remove}", found.id, found.version.index);
+    let path = format!("/services/{}/update?version={}{query}&remove=All", found.id, found.version.index);
     let updated: UpdateResponse = read_json(client.post_with_auth(&path, auth, spec).await?).await?;
     updated.warnings.iter().for_each(print_warning);
     Ok(())

@@ -238,9 +238,8 @@ pub(super) struct UpdateQuery {
     rollback: String,
     /// Which spec to take the credentials from if the request has none: `spec` or `previous-spec`.
     registry_auth_from: String,
-    /// The fields that are removed if the spec does not have them, separated by commas: `Routes`,
-    /// `Schedule`, `VolumePolicies`, `Exclusive`, `FreshVolumes`, `Autoscale`, `Prefer`, `Ready` and `PortLimits`. Not part of
-    /// Docker's API.
+    /// The fields of Skep that are removed if the spec does not have them, separated by commas, such as `Routes,Schedule`.
+    /// A client that knows all fields passes `All`. Not part of Docker's API.
     remove: String,
     /// Whether a forced update only restarts the tasks, without looking for new local images. Not
     /// part of Docker's API.
@@ -250,40 +249,48 @@ pub(super) struct UpdateQuery {
 /// Copies the fields that only Skep has from `before`, unless `spec` has them or `removed` lists
 /// them. Docker's clients leave out the fields that they do not know.
 fn keep_own_fields(spec: &mut ServiceSpec, before: &ServiceSpec, removed: &str) {
-    let is_kept = |field: &str| !removed.split(',').any(|name| name == field);
-    if spec.schedule.is_none() && is_kept("Schedule") {
-        spec.schedule.clone_from(&before.schedule);
-    }
-    if spec.routes.is_empty() && is_kept("Routes") {
-        spec.routes.clone_from(&before.routes);
-    }
-    if spec.volume_policies.is_empty() && is_kept("VolumePolicies") {
-        let mounts = &spec.task_template.container.mounts;
-        let kept =
-            before.volume_policies.iter().filter(|policy| mounts.iter().any(|mount| mount.source == policy.volume));
-        spec.volume_policies = kept.cloned().collect();
-    }
-    if before.fresh_volumes && is_kept("FreshVolumes") {
-        spec.fresh_volumes = true;
-    }
-    if spec.autoscale.is_none() && is_kept("Autoscale") {
-        spec.autoscale = before.autoscale;
-    }
-    if spec.prefer.is_none() && is_kept("Prefer") {
-        spec.prefer = before.prefer;
-    }
-    let has_files = spec.task_template.container.mounts.iter().any(Mount::binds_host_files);
-    if spec.task_template.files_node.is_none() && has_files && is_kept("FilesNode") {
-        Arc::make_mut(&mut spec.task_template).files_node = before.task_template.files_node;
-    }
-    if spec.task_template.ready.is_none() && before.task_template.ready.is_some() && is_kept("Ready") {
-        Arc::make_mut(&mut spec.task_template).ready.clone_from(&before.task_template.ready);
-    }
-    if is_kept("PortLimits") {
+    let removed = RemovedFields(removed);
+    removed.keep("Schedule", &mut spec.schedule, &before.schedule);
+    removed.keep("Routes", &mut spec.routes, &before.routes);
+    removed.keep("FreshVolumes", &mut spec.fresh_volumes, &before.fresh_volumes);
+    removed.keep("Autoscale", &mut spec.autoscale, &before.autoscale);
+    removed.keep("Prefer", &mut spec.prefer, &before.prefer);
+    removed.keep("DependsOn", &mut spec.depends_on, &before.depends_on);
+    if !removed.contains("PortLimits") {
         keep_port_limits(spec, before);
     }
-    if before.task_template.exclusive && is_kept("Exclusive") {
-        Arc::make_mut(&mut spec.task_template).exclusive = true;
+
+    let task = Arc::make_mut(&mut spec.task_template);
+    let old = &before.task_template;
+    removed.keep("Ready", &mut task.ready, &old.ready);
+    removed.keep("Exclusive", &mut task.exclusive, &old.exclusive);
+    removed.keep("ColocatedWith", &mut task.colocated_with, &old.colocated_with);
+    removed.keep("Privileged", &mut task.container.privileged, &old.container.privileged);
+    removed.keep("Devices", &mut task.container.devices, &old.container.devices);
+
+    // These fields describe mounts, and end with them.
+    let mounts = &task.container.mounts;
+    if mounts.iter().any(Mount::binds_host_files) {
+        removed.keep("FilesNode", &mut task.files_node, &old.files_node);
+    }
+    let mut policies = before.volume_policies.clone();
+    policies.retain(|policy| mounts.iter().any(|mount| mount.source == policy.volume));
+    removed.keep("VolumePolicies", &mut spec.volume_policies, &policies);
+}
+
+/// The value of [`UpdateQuery::remove`].
+struct RemovedFields<'a>(&'a str);
+
+impl RemovedFields<'_> {
+    fn contains(&self, field: &str) -> bool {
+        self.0.split(',').any(|name| name == field || name == "All")
+    }
+
+    /// Gives a field its `old` value, unless the client has set it or removes it.
+    fn keep<T: Clone + Default + PartialEq>(&self, field: &str, new: &mut T, old: &T) {
+        if *new == T::default() && !self.contains(field) {
+            new.clone_from(old);
+        }
     }
 }
 
@@ -474,6 +481,21 @@ mod tests {
             let mut spec = ServiceSpec::default();
             keep_own_fields(&mut spec, &before, removed);
             assert_eq!(spec.routes.len(), count, "{removed}");
+        }
+    }
+
+    #[test]
+    fn devices_privileges_and_dependencies_are_kept_unless_the_client_removes_them() {
+        let mut before = ServiceSpec { depends_on: vec![Default::default()], ..ServiceSpec::default() };
+        let task = Arc::make_mut(&mut before.task_template);
+        task.colocated_with.push("db".to_owned());
+        task.container.privileged = true;
+        task.container.devices.push(Default::default());
+
+        for (removed, want) in [("", &before), ("All", &ServiceSpec::default())] {
+            let mut spec = ServiceSpec::default();
+            keep_own_fields(&mut spec, &before, removed);
+            assert_eq!(spec, *want, "{removed}");
         }
     }
 

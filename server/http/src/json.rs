@@ -152,10 +152,11 @@ pub fn normalize_service(spec: &mut ServiceSpec) -> Result<(), ApiError> {
             name.clone_into(&mut network.target);
         }
     }
-    if template.runtime == "container" {
-        // Store the default runtime as an empty string. Otherwise, an update that only names the
-        // default explicitly would change the spec and replace all tasks.
-        template.runtime.clear();
+    // Store the default runtime as an empty string. Otherwise, an update that only names the
+    // default explicitly would change the spec and replace all tasks.
+    match template.runtime.as_str() {
+        "" | "container" => template.runtime.clear(),
+        other => return Err(ApiError::unsupported(format!("unsupported runtime type: {other:?}"))),
     }
     check_seccomp_profile(spec).map_err(ApiError::bad_request)?;
     let sample = TemplateContext::sample(&spec.name, &spec.labels);
@@ -226,5 +227,7 @@ mod tests {
     fn nulls_are_ignored_and_unsupported_fields_rejected() {
         check(r#"{"Name":"a","Labels":null,"TaskTemplate":{"ContainerSpec":{"Image":"i","Env":null}}}"#, Ok(()));
         check(r#"{"TaskTemplate":{"PluginSpec":{}}}"#, Err("a plugin as a service"));
+        check(r#"{"TaskTemplate":{"Runtime":"container"}}"#, Ok(()));
+        check(r#"{"TaskTemplate":{"Runtime":"runsc"}}"#, Err("unsupported runtime type"));
     }
 }
