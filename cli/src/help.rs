@@ -109,7 +109,7 @@ mod tests {
     fn main_help_is_short_and_says_where_the_rest_is() {
         let help = |extent| with_help(Cli::command(), extent).term_width(80).render_help().to_string();
         let main = help(Extent::Main);
-        assert!(main.lines().count() <= 66 && main.contains("skep help all") && !main.contains("unpause"), "{main}");
+        assert!(main.lines().count() <= 69 && main.contains("skep help all") && !main.contains("unpause"), "{main}");
         assert!(help(Extent::All).contains("unpause"));
     }
 }

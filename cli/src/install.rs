@@ -1,7 +1,7 @@
 //! Installs Skep on a host: chooses the binary for its CPU architecture, copies it there, and runs `skep setup`.
 
-mod binaries;
 mod architecture;
+mod binaries;
 mod release;
 
 use std::fs::File;
@@ -10,9 +10,9 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context as _, ensure};
 use skep_model::reboot::{INSTALLED, STAGED};
 
+pub(crate) use self::architecture::Architecture;
 use self::binaries::SkepBinary;
 pub(crate) use self::binaries::{Binaries, BinaryArgs};
-pub(crate) use self::architecture::Architecture;
 use crate::remote::RootShell;
 
 /// Maximum difference between the clocks of two hosts. A host whose clock is behind would reject

@@ -35,7 +35,7 @@ fn team_finds_last_night_s_crash_among_twenty_applications() {
 #[test]
 fn overview_shows_the_traffic_of_several_applications() {
     require_root!();
-    if std::env::var_os("SKEP_SCREENSHOTS").is_none() || !has_browser() {
+    if !has_browser() {
         return;
     }
     run_script(&TestCluster::swarm(3, 3), "dashboard_picture.py");

@@ -95,6 +95,8 @@ def send_requests():
 
 
 def screenshot_of_charts():
+    if not SCREENSHOTS:
+        return
     # Give the charts the same margin as the page has.
     charts = find("section:has(.plots)")
     browser.execute_script("arguments[0].style.cssText = 'margin: 0 -20px; padding: 12px 20px'", charts)

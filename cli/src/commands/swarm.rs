@@ -257,8 +257,9 @@ async fn reconnect(client: &Client, addresses: Vec<String>) -> anyhow::Result<()
     let is_back =
         |node: &Node| node.is_ready() && node.manager_status.as_ref().is_none_or(|it| it.reachability == "reachable");
     let start = std::time::Instant::now();
-    let watcher =
-        Watcher::with_detach_message("If the cluster has no leader yet, name the addresses of all managers.".to_owned());
+    let watcher = Watcher::with_detach_message(
+        "If the cluster has no leader yet, name the addresses of all managers.".to_owned(),
+    );
     let missing = watcher
         .outage_max(RECONNECT_TIMEOUT)
         .run(async |_| {

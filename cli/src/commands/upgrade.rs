@@ -15,7 +15,7 @@ use skep_model::reboot::PREVIOUS;
 use self::history::History;
 use super::node::reboot::{self, REBOOTS_PATH};
 use crate::client::Client;
-use crate::install::{Binaries, BinaryArgs, Architecture, StagedBinary, reported_id};
+use crate::install::{Architecture, Binaries, BinaryArgs, StagedBinary, reported_id};
 use crate::output::print_line;
 use crate::remote::RootShell;
 use crate::watcher::DetachArg;
@@ -104,8 +104,8 @@ fn digests(args: &BinaryArgs, nodes: &[Node]) -> anyhow::Result<BTreeMap<String,
     let mut binaries = Binaries::new(args)?;
     let mut digests = BTreeMap::new();
     for node in nodes {
-        let architecture =
-            Architecture::from_name(&node.description.platform.architecture).context("a node has an unknown CPU architecture")?;
+        let architecture = Architecture::from_name(&node.description.platform.architecture)
+            .context("a node has an unknown CPU architecture")?;
         digests.insert(node.id.clone(), binaries.get(&node.description.hostname, architecture)?.digest.clone());
     }
     Ok(digests)

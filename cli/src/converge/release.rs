@@ -35,7 +35,8 @@ pub(crate) async fn wait(
     args: &RolloutArgs,
     interrupts: &mut Signal,
 ) -> anyhow::Result<WaitOutcome> {
-    let detach_message = format!("The cluster continues with release {number}. 'skep releases -p {name}' shows the result.");
+    let detach_message =
+        format!("The cluster continues with release {number}. 'skep releases -p {name}' shows the result.");
     if args.detach {
         let application: Application = client.get(&application_path(name)).await?;
         let id = &application.release(number).with_context(|| format!("application {name} was removed"))?.operation;

@@ -13,6 +13,9 @@ const TEXT_LEN_MAX: usize = 110;
 
 fn sources(dir: &Path, found: &mut Vec<PathBuf>) {
     for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+        if path.ends_with("tests") || path.ends_with("tests.rs") {
+            continue;
+        }
         if path.is_dir() {
             sources(&path, found);
         } else if path.extension().is_some_and(|extension| extension == "rs") {
@@ -39,7 +42,7 @@ fn find_all(pattern: &str) -> Vec<String> {
 
 /// Returns the words of a command with an example for each placeholder, such as `{name}` or `NODE`.
 fn with_examples(command: &str) -> Vec<String> {
-    let command = Regex::new(r"\{\w+\}").unwrap().replace_all(command, "1");
+    let command = Regex::new(r"\{\w*\}").unwrap().replace_all(command, "1");
     let example = |word| match word {
         "PROVIDER" => "cloudflare",
         "ADDRESS" => "192.0.2.1",

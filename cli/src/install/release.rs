@@ -129,7 +129,11 @@ mod tests {
         for (change, architecture, want) in [
             ("", Architecture::X86_64, "has no skep-linux-x86_64.tar.gz"),
             (FORGE, Architecture::Arm64, "checksum of skep-linux-aarch64.tar.gz is wrong"),
-            (&format!("{FORGE}; sha256sum skep-* >SHA256SUMS"), Architecture::Arm64, "signature of SHA256SUMS is wrong"),
+            (
+                &format!("{FORGE}; sha256sum skep-* >SHA256SUMS"),
+                Architecture::Arm64,
+                "signature of SHA256SUMS is wrong",
+            ),
             ("rm SHA256SUMS.sig", Architecture::Arm64, "SHA256SUMS.sig"),
         ] {
             let error = download(change, architecture).unwrap_err().to_string();

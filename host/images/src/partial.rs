@@ -7,9 +7,9 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::{Arc, Mutex, Weak};
 
+use crate::chunks::ChunkSet;
 use crate::digest::Digest;
 use crate::layer::LayerBlob;
-use crate::chunks::ChunkSet;
 
 /// The maximum size of a layer archive that nodes share with each other, in bytes.
 pub(crate) const LAYER_LEN_MAX: u64 = 64 << 30;

@@ -24,13 +24,13 @@ use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _};
 use skep_errors::with_causes;
 
+pub use crate::chunks::ChunkSet;
 use crate::digest::Digest;
 use crate::incoming::IncomingLayer;
 use crate::manifest_fetch::select_variant;
 use crate::oci::{Descriptor, ImageManifest, ManifestContent, ManifestOrIndex};
-use crate::partial::{LAYER_LEN_MAX, PartialLayer, PartialLayers, read_chunk};
 pub use crate::partial::{CHUNK_LEN, SharedLayer};
-pub use crate::chunks::ChunkSet;
+use crate::partial::{LAYER_LEN_MAX, PartialLayer, PartialLayers, read_chunk};
 use crate::platform::Platform;
 use crate::pull::ImageTransfer;
 use crate::pull_error::PullError;

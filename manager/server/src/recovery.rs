@@ -159,8 +159,12 @@ impl Recovery {
                         report.applications.push(application.name.clone());
                     }
                     last.push(
-                        Application { rollout: None, monitoring_windows: Vec::new(), ..Arc::unwrap_or_clone(application) }
-                            .into(),
+                        Application {
+                            rollout: None,
+                            monitoring_windows: Vec::new(),
+                            ..Arc::unwrap_or_clone(application)
+                        }
+                        .into(),
                     );
                 }
                 Object::GitSource(source) => last.push(skep_manager_core::applications::git::restored(&source).into()),

@@ -10,7 +10,7 @@ use crate::Timestamp;
 use crate::id::{NodeId, OperationId};
 use crate::managed_volume::ManagedVolumeId;
 use crate::meta::Meta;
-use crate::object::ObjectKey;
+use crate::object_key::ObjectKey;
 use crate::owner::{ApplicationId, Owner};
 use crate::units::Nanos;
 

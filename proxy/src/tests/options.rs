@@ -105,7 +105,8 @@ async fn silent_clients_and_tasks_time_out() {
     let task = ManualTask::new().await;
     let short = Some(Nanos(100_000_000));
     let with_response_timeout = Route { response_timeout: short, ..plain("b.test", task.port) };
-    let proxy = TestProxy::start([Route { idle_timeout: short, ..plain("a.test", task.port) }, with_response_timeout]).await;
+    let proxy =
+        TestProxy::start([Route { idle_timeout: short, ..plain("a.test", task.port) }, with_response_timeout]).await;
 
     let mut client = proxy.send("GET / HTTP/1.1|Host: a.test||").await;
     let (mut server, _) = task.accept().await;

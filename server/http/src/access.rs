@@ -153,7 +153,7 @@ async fn serve_limited(
     let mut redaction = rules::check(state, client, &call).await?;
     if let LimitedClient::User(user) = client
         && user.spec.previews_only
-        && rules::is_for_viewers(state, &call)
+        && rules::is_for_viewers(&call)
     {
         redaction = previews::check(&*state.swarm.manager().await?.read().await?, user, &call)?.unwrap_or(redaction);
     }

@@ -34,7 +34,7 @@ pub use state::DaemonState;
 use tower::Layer as _;
 use tower::util::{BoxCloneSyncService, MapRequestLayer};
 
-use crate::access::rules::{READ_ONLY, RouteTable};
+use crate::access::rules::{READ_ONLY, RouteTable, Rule};
 pub use crate::caller::{Caller, Identity, Source};
 pub use crate::state::links::Session;
 pub use crate::state::{BrowserConnection, NodeLoads};
@@ -74,7 +74,6 @@ pub fn set_routes(daemon: &Arc<DaemonState>, routes: RouteTable) {
     const UNSUPPORTED: &str = "/unsupported-api-version/{version}";
     let RouteTable { router, rules } =
         routes.permit(Method::GET, UNSUPPORTED, &[READ_ONLY]).permit(Method::HEAD, UNSUPPORTED, &[READ_ONLY]);
-    daemon.rules.set(rules).expect("a daemon gets its routes once");
     let router = router
         .route(UNSUPPORTED, any(version::unsupported_version))
         .fallback(unknown)
@@ -82,6 +81,7 @@ pub fn set_routes(daemon: &Arc<DaemonState>, routes: RouteTable) {
         .layer(axum::extract::DefaultBodyLimit::max(BODY_LEN_MAX))
         .layer(from_fn_with_state(daemon.clone(), node_calls::forward_for_tasks))
         .layer(from_fn_with_state(daemon.clone(), access::authorize))
+        .layer(axum::Extension(Arc::<[Rule]>::from(rules)))
         .layer(map_response(version::add_common_headers))
         .layer(from_fn(run_to_completion))
         .layer(map_response(error::as_json))

@@ -63,8 +63,6 @@ pub struct DaemonState {
     pub loads: LoadCache,
     /// The routes of the API, which all connections share.
     pub(crate) router: OnceLock<axum::Router>,
-    /// The roles that may use each route.
-    pub(crate) rules: OnceLock<Vec<crate::access::rules::Rule>>,
     /// Passes the connections of `skep dashboard` on to the dashboard's server.
     pub(crate) browsers: mpsc::Sender<BrowserConnection>,
 }
@@ -123,7 +121,6 @@ impl DaemonState {
             metrics: Collector::new(History::new(config.data_root.join("metrics"))),
             loads: LoadCache::default(),
             router: OnceLock::new(),
-            rules: OnceLock::new(),
             browsers,
             id,
             engine,

@@ -228,7 +228,10 @@ pub fn of_application(tables: &Tables, all: &[Problem], application: &skep_model
             let title = format!("preview {} was stopped", preview.name);
             Problem::new(reason)
                 .about(ProblemSubject::Application(application.id), ProblemKind::PreviewStopped, title)
-                .with_remedy(Remedy::run("Push again, or start it by hand", "skep preview up"))
+                .with_remedy(Remedy::run(
+                    "Push again, or start it by hand",
+                    format!("skep preview up {}", preview.name),
+                ))
         }));
         problems.extend(services_of(tables, application).flat_map(|it| problems::of_service(tables, it, now())));
     }

@@ -12,7 +12,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use quinn::{Connection, RecvStream, SendStream};
 use skep_images::digest::Digest;
-use skep_images::sharing::{DOCUMENTS_LEN_MAX, ImagePeer, LayerChunk, CHUNK_LEN, SharedLayer};
+use skep_images::sharing::{CHUNK_LEN, DOCUMENTS_LEN_MAX, ImagePeer, LayerChunk, SharedLayer};
 use skep_images::store::ManifestsAndConfigs;
 use skep_manager::authorization::Permission;
 use skep_manager_core::nodes::images::{ImageSource, image_sources};

@@ -72,8 +72,7 @@ pub(super) async fn print(client: &Client, format: &OutputArg) -> anyhow::Result
     print_section("Before these can move:", all_blockers)?;
 
     let describe = |adoption: &Adoption| {
-        let text =
-            adoption.error.clone().or_else(|| Some(adoption.blocker.clone()).filter(|text| !text.is_empty()))?;
+        let text = adoption.error.clone().or_else(|| Some(adoption.blocker.clone()).filter(|text| !text.is_empty()))?;
         Some(format!("{} ({}): {text}", adoption.application, watch::state(adoption.phase)))
     };
     print_section("Problems of earlier moves:", adoptions.iter().filter_map(describe))?;

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 
-use super::{ImagePeer, LayerChunk, ChunkSet, SharedLayer, VerifiedDocuments};
+use super::{ChunkSet, ImagePeer, LayerChunk, SharedLayer, VerifiedDocuments};
 use crate::digest::Digest;
 use crate::partial::read_chunk;
 use crate::store::{ImageStore, ManifestsAndConfigs};

@@ -10,8 +10,8 @@ use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout};
 
 use super::{ImagePeer, LayerChunk};
-use crate::partial::{PartialLayer, is_intact};
 use crate::chunks::{ChunkRequest, ChunkScheduler, RequestOutcome};
+use crate::partial::{PartialLayer, is_intact};
 
 /// A request for a chunk fails after this time.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);

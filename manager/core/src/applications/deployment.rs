@@ -14,7 +14,7 @@ use skep_tables::Tables;
 
 use super::request::{self, Deployment, Notes, RolloutOptions, ServiceRequest};
 use super::services::{self, Direction};
-use super::{directories, predecessors, monitoring, sharing, versions};
+use super::{directories, monitoring, predecessors, sharing, versions};
 use crate::access::ownership::{deployers, ensure_application};
 use crate::access::{self, Rights, owned_images};
 use crate::managed_volumes::rename;

@@ -35,8 +35,7 @@ pub(super) fn find_fault(
     }
 
     let changed = window.services.iter().filter_map(|name| tables.service_of(application.owner(), name));
-    let mut crashes =
-        Vec::from_iter(changed.filter_map(|service| crashes_of(tables, service, window.started_at, now)));
+    let mut crashes = Vec::from_iter(changed.filter_map(|service| crashes_of(tables, service, window.started_at, now)));
     crashes.retain(|found| has_released_version(tables, application, window, &found.fault.service));
     if let Some(index) = crashes.iter().position(|found| found.fails_release) {
         // Services with the same image often crash together, but not at the same moment.
@@ -181,7 +180,12 @@ fn dependencies_up_since(tables: &Tables, service: &Service) -> Option<Timestamp
 }
 
 /// Returns whether neither a later release nor a user has changed the tasks of a service.
-fn has_released_version(tables: &Tables, application: &Application, window: &MonitoringWindow, service: &Service) -> bool {
+fn has_released_version(
+    tables: &Tables,
+    application: &Application,
+    window: &MonitoringWindow,
+    service: &Service,
+) -> bool {
     let template = |spec: &ApplicationSpec| Some(spec.service(&service.spec.name)?.spec.task_template.clone());
     let released = release(tables, application, window.release).and_then(|release| template(&release.spec));
     released == template(&services::snapshot(tables, application, &[]))

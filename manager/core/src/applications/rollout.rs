@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_model::application::{
-    AutomaticRollback, Fallback, MONITORING_PERIOD, MonitoringWindow, ReleaseFailure, ReleaseState, Rollout, TIMEOUT_DEFAULT,
+    AutomaticRollback, Fallback, MONITORING_PERIOD, MonitoringWindow, ReleaseFailure, ReleaseState, Rollout,
+    TIMEOUT_DEFAULT,
 };
 use skep_model::operation::OperationResult;
 use skep_model::service::UpdateState;
@@ -467,7 +468,12 @@ fn record_result(
 }
 
 /// Begins the monitoring window of the current release, whose rollout has just succeeded.
-fn start_monitoring_window(draft: &Draft<'_>, application: &mut Application, rollout: &Rollout, fallback: Option<Fallback>) {
+fn start_monitoring_window(
+    draft: &Draft<'_>,
+    application: &mut Application,
+    rollout: &Rollout,
+    fallback: Option<Fallback>,
+) {
     if rollout.services.is_empty() {
         return;
     }
@@ -480,7 +486,12 @@ fn start_monitoring_window(draft: &Draft<'_>, application: &mut Application, rol
     add_monitoring_window(application, window);
 }
 
-fn window_of(application: &Application, rollout: &Rollout, fallback: Option<Fallback>, now: Timestamp) -> MonitoringWindow {
+fn window_of(
+    application: &Application,
+    rollout: &Rollout,
+    fallback: Option<Fallback>,
+    now: Timestamp,
+) -> MonitoringWindow {
     let services = rollout.services.clone();
     MonitoringWindow { release: application.current, started_at: now, services, fallback, failing_requests: None }
 }

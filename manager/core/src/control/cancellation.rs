@@ -60,7 +60,9 @@ pub fn supervise_operations(tables: &Tables, now: Timestamp) -> (Transaction, Ne
     }
 
     for header in operations::running(tables).iter().filter(|header| header.since != Timestamp::NEVER) {
-        let Some(deadline) = header.progress_deadline.map(|deadline| deadline.duration() * CANCELLATION_FACTOR) else { continue };
+        let Some(deadline) = header.progress_deadline.map(|deadline| deadline.duration() * CANCELLATION_FACTOR) else {
+            continue;
+        };
         wakeup.request(now.plus(DEADLINE_INTERVAL));
         if now.since(header.since) < deadline {
             continue;

@@ -180,7 +180,8 @@ fn of_adoption(tables: &Tables, adoption: &Adoption) -> Option<Operation> {
         Operation::new(ids::of_adoption(adoption), OperationKind::Adoption, subject, title, adoption.since);
     progress.clone_into(&mut header.progress);
     header.is_final = adoption.phase > AdoptionPhase::Starting;
-    header.progress_deadline = Some(if adoption.phase == AdoptionPhase::Copying { COPY_DEADLINE } else { PROGRESS_DEADLINE });
+    header.progress_deadline =
+        Some(if adoption.phase == AdoptionPhase::Copying { COPY_DEADLINE } else { PROGRESS_DEADLINE });
     header.claims.extend(
         adoption
             .docker

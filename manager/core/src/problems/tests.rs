@@ -383,7 +383,11 @@ fn killed_program_is_not_said_to_exit() {
 fn node_that_is_down_comes_before_the_service_that_needs_it() {
     let mut spec = spec(|task| task.placement.constraints = vec!["node.hostname==n2".into()]);
     spec.routes.push(skep_model::route::Route { host: "shop.test".into(), port: 80, ..Default::default() });
-    let mut lab = world(spec);
+    let mut lab = World::new(2, spec);
+    let (cluster, ingress) = (skep_model::fixtures::cluster(), skep_model::NetworkSpec::ingress());
+    let network = crate::services::network::build_network(&[], &[].into(), &cluster, ingress).unwrap();
+    lab.write(vec![Action::Create(cluster.into()), Action::Create(network.into())]);
+    lab.settle();
     lab.node(2, |node| node.status.state = NodeState::Down);
     pass(&mut lab, 600);
 
@@ -392,5 +396,5 @@ fn node_that_is_down_comes_before_the_service_that_needs_it() {
     assert!(effect(&lab.tables, &problems[1]) < effect(&lab.tables, &problems[0]), "the service has the worse effect");
     sort(&lab.tables, &mut problems);
     let titles = Vec::from_iter(problems.iter().map(|problem| problem.title.as_str()));
-    assert_eq!(titles, ["node n2 is down", "service web runs 0 of 1 tasks"]);
+    assert_eq!(titles, ["node n2 is down", "service web runs 0 of 1 tasks"], "{problems:#?}");
 }

@@ -354,7 +354,7 @@ pub(crate) fn remedy(tables: &Tables, name: &DnsName) -> Remedy {
     let host = &name.host;
     match name.control {
         _ if routes::dns_connection(tables).is_none() => {
-            Remedy::run("Let Skep change the records", "skep dns connect PROVIDER")
+            Remedy::run("Let Skep change the records", "skep dns connect PROVIDER --token-file FILE")
                 .or(Remedy::run("Point them at a floating address", "skep settings --floating-ip ADDRESS"))
         }
         DnsControl::Foreign => Remedy::run("Let Skep change the records", format!("skep dns manage {host}")),
@@ -376,11 +376,10 @@ pub(crate) fn problems(tables: &Tables) -> Vec<Problem> {
         let subject = ProblemSubject::Host((*hosts.first()?).to_owned());
         let hosts = skep_model::list::shortened(hosts.into_iter().map(str::to_owned)).join(", ");
         let problem = Problem::new(format!("cannot update the DNS records of {hosts}: {error}"));
-        Some(
-            problem
-                .about(subject, ProblemKind::Dns, "DNS updates fail")
-                .with_remedy(Remedy::run("If the credential is wrong, replace it", "skep dns connect PROVIDER")),
-        )
+        Some(problem.about(subject, ProblemKind::Dns, "DNS updates fail").with_remedy(Remedy::run(
+            "If the credential is wrong, replace it",
+            "skep dns connect PROVIDER --token-file FILE",
+        )))
     };
     by_error.into_iter().filter_map(problem).collect()
 }

@@ -94,10 +94,7 @@ impl Middlewares {
                 route.basic_auth = Some(RouteSecret { name: secret, id: None });
             }
             "ipallowlist.sourcerange" | "ipwhitelist.sourcerange" => {
-                ensure!(
-                    route.allow.is_empty() && !all.list(key).is_empty(),
-                    "a route can only have one allowlist"
-                );
+                ensure!(route.allow.is_empty() && !all.list(key).is_empty(), "a route can only have one allowlist");
                 route.allow = all
                     .list(key)
                     .iter()

@@ -144,15 +144,15 @@ impl RouteTable {
     }
 }
 
-fn find(state: &State, call: &Call, role: LimitedRole) -> Option<Permission> {
-    let mut rules =
-        state.rules.get()?.iter().filter(|rule| rule.method == call.head.method && rule.route == call.route);
+fn find(call: &Call, role: LimitedRole) -> Option<Permission> {
+    let all = call.head.extensions.get::<Arc<[Rule]>>().expect("`set_routes` adds the rules to each request");
+    let mut rules = all.iter().filter(|rule| rule.method == call.head.method && rule.route == call.route);
     rules.find(|rule| rule.permission.roles.contains(&role)).map(|rule| rule.permission)
 }
 
 /// Returns whether a call is one that any user may make, whatever its applications are.
-pub(super) fn is_for_viewers(state: &State, call: &Call) -> bool {
-    find(state, call, LimitedRole::Viewer).is_some()
+pub(super) fn is_for_viewers(call: &Call) -> bool {
+    find(call, LimitedRole::Viewer).is_some()
 }
 
 #[derive(Default, Deserialize)]
@@ -182,8 +182,7 @@ pub(super) async fn check(state: &State, client: LimitedClient<'_>, call: &Call)
         LimitedClient::User(user) if user.spec.role == Role::Deployer => LimitedRole::Deployer,
         LimitedClient::User(_) => LimitedRole::Viewer,
     };
-    let Permission { condition, redaction, .. } =
-        find(state, call, role).ok_or_else(|| ApiError::forbidden(denied()))?;
+    let Permission { condition, redaction, .. } = find(call, role).ok_or_else(|| ApiError::forbidden(denied()))?;
 
     let Query(query): Query<RestrictedQuery> = Query::from_uri(&call.head.uri)?;
     if is_on(&query.values) {

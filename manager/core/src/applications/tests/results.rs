@@ -12,9 +12,9 @@ fn stored(world: &World, kind: OperationKind) -> Vec<String> {
     headers.iter().map(|header| format!("{:?}", header.state)).collect()
 }
 
-fn change_web(world: &mut World, change: ServiceChange) {
-    let web = world.tables.services.by_name("web").unwrap();
-    let (id, version) = (web.id, web.meta.version);
+fn change_api(world: &mut World, change: ServiceChange) {
+    let api = world.tables.services.by_name("api").unwrap();
+    let (id, version) = (api.id, api.meta.version);
     execute(world, Command::UpdateService { id, version, change }).unwrap();
     world.pass(Duration::from_secs(60));
 }
@@ -22,24 +22,24 @@ fn change_web(world: &mut World, change: ServiceChange) {
 #[test]
 fn failed_release_ends_when_its_rollback_has_ended() {
     let mut world = cluster();
-    up(&mut world, vec![service("web", "1")]);
-    up(&mut world, vec![service("web", "bad")]);
+    up(&mut world, vec![service("api", "1")]);
+    up(&mut world, vec![service("api", "bad")]);
 
     let results = stored(&world, OperationKind::Release);
     assert_eq!(results[0], "Ended(Succeeded)");
-    assert!(results[1].starts_with("Ended(Failed(\"service web failed"), "{results:?}");
+    assert!(results[1].starts_with("Ended(Failed(\"service api failed"), "{results:?}");
     assert_eq!(stored(&world, OperationKind::Update), [""; 0], "the releases stand for their updates");
 }
 
 #[test]
 fn rollback_that_a_user_has_asked_for_is_a_success() {
     let mut world = cluster();
-    up(&mut world, vec![service("web", "1")]);
-    let mut spec = world.tables.services.by_name("web").unwrap().spec.clone();
+    up(&mut world, vec![service("api", "1")]);
+    let mut spec = world.tables.services.by_name("api").unwrap().spec.clone();
     Arc::make_mut(&mut spec.task_template).container.image = "2".into();
 
-    change_web(&mut world, ServiceChange::Spec(Box::new(spec)));
-    change_web(&mut world, ServiceChange::RollBack);
+    change_api(&mut world, ServiceChange::Spec(Box::new(spec)));
+    change_api(&mut world, ServiceChange::RollBack);
     assert_eq!(stored(&world, OperationKind::Update), ["Ended(Succeeded)"; 2]);
 }
 
@@ -47,12 +47,12 @@ fn rollback_that_a_user_has_asked_for_is_a_success() {
 fn each_removal_keeps_its_own_result() {
     let mut world = cluster();
     let remove = || Command::RemoveApplication { name: "shop".into(), volumes: [].into() };
-    up(&mut world, vec![service("web", "1")]);
+    up(&mut world, vec![service("api", "1")]);
 
     // The second deployment comes before the leader has finished the removal.
     execute(&mut world, remove()).unwrap();
     world.settle();
-    up(&mut world, vec![service("web", "2")]);
+    up(&mut world, vec![service("api", "2")]);
     execute(&mut world, remove()).unwrap();
     finish(&mut world);
     assert_eq!(stored(&world, OperationKind::Down), ["Ended(Cancelled)", "Ended(Succeeded)"]);
@@ -61,7 +61,7 @@ fn each_removal_keeps_its_own_result() {
 #[test]
 fn stuck_removal_does_not_recommend_a_cancellation() {
     let mut world = cluster();
-    up(&mut world, vec![service("web", "1")]);
+    up(&mut world, vec![service("api", "1")]);
     execute(&mut world, Command::RemoveApplication { name: "shop".into(), volumes: [].into() }).unwrap();
 
     let problems = operations::problems(&world.tables, world.now.plus(Duration::from_secs(3 * 3600)));

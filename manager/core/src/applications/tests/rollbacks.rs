@@ -60,7 +60,7 @@ fn cluster_takes_the_first_safe_step() {
             migration.is_some() && at != "at 1",
             "{text}"
         );
-        assert_eq!(text.contains("'skep rollback -p shop 1'"), at != "at 1", "{text}");
+        assert_eq!(text.contains("skep rollback -p shop 1"), at != "at 1", "{text}");
         assert_eq!(text.contains("a.test admits more addresses"), at == "at 1" && settings.contains("10.0"), "{text}");
     }
 }

@@ -95,7 +95,7 @@ fn copy_is_isolated_and_leaves_nothing_behind() {
     lab.test(TestCommand::Start(with_command())).unwrap();
     // The same command joins the first one.
     lab.test(TestCommand::Start(with_command())).unwrap();
-    assert!(lab.test(TestCommand::Start(TestSpec::default())).unwrap_err().contains("in progress"));
+    assert!(lab.test(TestCommand::Start(TestSpec::default())).unwrap_err().contains("cannot start during the test of"));
 
     let tables = lab.world.tables.clone();
     let mut services: Vec<&Service> = tables.services.iter().map(AsRef::as_ref).collect();

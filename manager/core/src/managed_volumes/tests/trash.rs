@@ -163,7 +163,7 @@ fn full_disk_and_removal_of_a_node_name_its_trash() {
 
     lab.world.node(2, |node| node.description.disk = DiskUsage { used: ByteSize(99), free: ByteSize(1) });
     let text = lab.problem(&ProblemSubject::Node(node(2)));
-    lab.follow(text.split("See what").next().unwrap());
+    lab.follow(text.split(" see what").next().unwrap());
     lab.check(&[2], "n2:Current", "");
 }
 
@@ -206,7 +206,7 @@ fn emptying_the_trash_of_one_node_keeps_that_of_the_others() {
     lab.put_in_trash(&["data"]);
     lab.world.node(1, |node| node.description.disk = DiskUsage { used: ByteSize(99), free: ByteSize(1) });
     let text = lab.problem(&ProblemSubject::Node(node(1)));
-    lab.follow(text.split("See what").next().unwrap());
+    lab.follow(text.split(" see what").next().unwrap());
     assert_eq!(lab.copies("data"), "n2:Trashed");
 }
 

@@ -201,7 +201,12 @@ pub(super) fn missing_managers(quorum: &Quorum, node: &Node) -> Option<String> {
 }
 
 /// Returns the reason why the other nodes could not do without `node` for as long as a reboot takes.
-pub(super) fn failed_precondition(tables: &Tables, quorum: &Quorum, node: &Node, options: &RebootOptions) -> Option<String> {
+pub(super) fn failed_precondition(
+    tables: &Tables,
+    quorum: &Quorum,
+    node: &Node,
+    options: &RebootOptions,
+) -> Option<String> {
     if let Some(reason) = missing_managers(quorum, node) {
         return Some(reason);
     }

@@ -58,8 +58,7 @@ pub fn dry_run(
         plan.warnings.push(format!("nothing waits for {names}, because they have problems already: see 'skep why'"));
     }
     if options.move_volumes && nodes.len() > 1 {
-        plan
-            .warnings
+        plan.warnings
             .push("a volume that moves to a node that reboots later moves again, with another pause".to_owned());
     }
     if floating_ip::holder(tables).is_some_and(|holder| ids.contains(&holder.node)) {
@@ -67,9 +66,7 @@ pub fn dry_run(
     }
     let is_locked = tables.cluster().is_some_and(|cluster| cluster.spec.encryption_config.auto_lock_managers);
     if is_locked && nodes.iter().any(|node| node.raft.is_some()) {
-        plan
-            .warnings
-            .push("the managers are locked: after its reboot, each waits for 'skep swarm unlock'".to_owned());
+        plan.warnings.push("the managers are locked: after its reboot, each waits for 'skep swarm unlock'".to_owned());
     }
     Ok(plan)
 }

@@ -13,7 +13,7 @@ use skep_model::volume_operation::Phase;
 use skep_model::{Node, NodeState, OperationId, Service, Task, TaskState, Timestamp, VolumeOperation};
 use skep_tables::{Tables, Transaction};
 
-use super::commands::{broken_services, missing_managers, failed_precondition};
+use super::commands::{broken_services, failed_precondition, missing_managers};
 use super::{current, enter, series, with_reboot};
 use crate::managed_volumes::{derive_id, evacuation};
 use crate::nodes::awaited;

@@ -198,8 +198,8 @@ fn upgrade_takes_the_leader_last_and_moves_no_task() {
         assert!(work.0 == expected && matches!(work.1.action, Action::Install { .. }));
         assert_eq!(site.nodes_of("api"), [1, 2, 3]);
         upgrade(&mut site, "a").unwrap();
-        assert!(upgrade(&mut site, "b").unwrap_err().contains("the upgrade of node"));
-        assert!(start(&mut site, &[1, 2, 3], RebootOptions::default()).unwrap_err().contains("the upgrade of node"));
+        assert!(upgrade(&mut site, "b").unwrap_err().contains("during the upgrade"));
+        assert!(start(&mut site, &[1, 2, 3], RebootOptions::default()).unwrap_err().contains("during the upgrade"));
         answer(&mut site, work, Ok(WorkOutput::default()));
     }
     assert!(next_work(&mut site).is_none());
@@ -224,7 +224,7 @@ fn unlock_key_cannot_change_during_an_upgrade() {
     };
     lock(&mut site, true).unwrap();
     upgrade(&mut site, "a").unwrap();
-    assert!(lock(&mut site, true).unwrap_err().contains("during an upgrade"));
+    assert!(lock(&mut site, true).unwrap_err().contains("during the upgrade"));
     lock(&mut site, false).unwrap();
 }
 

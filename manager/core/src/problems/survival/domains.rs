@@ -93,7 +93,10 @@ fn outcome(loss: &Loss<'_>, host: &str) -> Outcome {
             Some(address) => (
                 Effect::Unknown,
                 format!("would depend on {address}, which is no node's address"),
-                Remedy::say("If it is that of a node behind NAT, say so with 'skep node update --public-address'"),
+                Remedy::run(
+                    "If it is that of a node behind NAT, say so",
+                    "skep node update --public-address ADDRESS NODE",
+                ),
             ),
         };
     }

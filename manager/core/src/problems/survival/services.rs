@@ -88,8 +88,7 @@ fn lasting(tables: &Tables) -> impl Iterator<Item = &Service> {
 fn runs(loss: &Loss<'_>, task: &Task) -> bool {
     let node = task.node_id.and_then(|node| loss.before.nodes.get(node));
     let is_up = node.is_some_and(|node| {
-        (node.status.state == NodeState::Ready
-            && crate::nodes::taints::fault(loss.before, node, loss.now).is_none())
+        (node.status.state == NodeState::Ready && crate::nodes::taints::fault(loss.before, node, loss.now).is_none())
             || node.id == loss.node.id
     });
     task.is_runnable() && task.status.state == TaskState::Running && is_up

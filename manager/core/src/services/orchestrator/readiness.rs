@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_model::port::Protocol;
-use skep_model::service::{UpdateConfig, UpdateBlocker, UpdateState};
+use skep_model::service::{UpdateBlocker, UpdateConfig, UpdateState};
 use skep_model::task::{RestartCondition, Slot};
 use skep_model::{Service, ServiceSpec, Task, TaskState, Timestamp};
 use skep_tables::Tables;

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_model::service::{FailureAction, UpdateConfig, UpdateBlocker, UpdateOrder, UpdateState, UpdateStatus};
+use skep_model::service::{FailureAction, UpdateBlocker, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus};
 use skep_model::task::Slot;
 use skep_model::{Service, ServiceSpec, Task, TaskState, Timestamp};
 use skep_tables::Transaction;

@@ -88,10 +88,7 @@ fn failed_move_does_not_roll_the_service_back() {
     execute(&mut world, Command::Rebalance);
     let service = world.service();
     assert_eq!(service.spec.task_template.force_update, 7);
-    assert_eq!(
-        service.update_status.as_ref().unwrap().blocker,
-        Some(skep_model::service::UpdateBlocker::FailedMoves)
-    );
+    assert_eq!(service.update_status.as_ref().unwrap().blocker, Some(skep_model::service::UpdateBlocker::FailedMoves));
 }
 
 #[test]
