@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use skep_api_types::operation::{Operation, OperationState, Started};
 use skep_api_types::volume_operation::{VolumeOperation, VolumeOperationKind};
+use skep_model::operation::OperationKind;
 use skep_model::volume_operation::Phase;
 
 use crate::client::{Client, escape};
@@ -36,6 +37,13 @@ pub(crate) async fn result(
         display.show(id, &format!("{}: {}", operation.title, operation.details));
     }
     Ok(None)
+}
+
+/// Prints the ID of the running operation of a kind that only runs once at a time. Docker's API, which starts it, returns none.
+pub(crate) async fn print_running(client: &Client, kind: OperationKind) -> anyhow::Result<()> {
+    let all: Vec<Operation> = client.get(OPERATIONS_PATH).await?;
+    let running = all.iter().find(|operation| operation.kind == kind && !operation.state.has_ended());
+    running.map_or(Ok(()), |operation| print_line(&operation.id))
 }
 
 /// Fails unless an operation that has ended has succeeded.

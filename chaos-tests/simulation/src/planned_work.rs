@@ -1,13 +1,14 @@
 //! Checks that planned work does no harm, whatever else runs at the same time. It reads the phases, not the claims.
 
 use skep_model::NodeRole;
-use skep_model::reboot::RebootPhase;
+use skep_model::reboot::MaintenancePhase;
 use skep_model::volume_operation::Request;
 use skep_raft_store::Tables;
 
 pub(crate) fn check(tables: &Tables) -> Result<(), String> {
     let managers = tables.nodes.iter().filter(|node| node.spec.role == NodeRole::Manager).count();
-    let is_restarting = |node: &skep_model::Node| node.reboot.as_ref().is_some_and(|reboot| reboot.is_restarting());
+    let is_restarting =
+        |node: &skep_model::Node| node.maintenance.as_ref().is_some_and(|reboot| reboot.is_restarting());
     let restarting = tables.nodes.iter().filter(|node| node.raft.is_some() && is_restarting(node)).count();
     let is_shrinking = tables.nodes.iter().any(|node| node.raft.is_some() && node.spec.role == NodeRole::Worker);
     if restarting + usize::from(is_shrinking) > 1 {
@@ -15,7 +16,7 @@ pub(crate) fn check(tables: &Tables) -> Result<(), String> {
     }
     for node in tables.nodes.iter().filter(|node| node.is_rebooting()) {
         let name = node.display_name();
-        let has_order = node.reboot.as_ref().is_some_and(|reboot| reboot.phase == RebootPhase::Rebooting);
+        let has_order = node.maintenance.as_ref().is_some_and(|reboot| reboot.phase == MaintenancePhase::Rebooting);
         if has_order && node.spec.role == NodeRole::Manager && managers < 3 && tables.nodes.len() > 1 {
             return Err(format!("the reboot of {name} costs the quorum: only {managers} managers are left"));
         }

@@ -7,7 +7,7 @@ use skep_manager_core::control::Command;
 use skep_manager_core::nodes::reboots::{self, RebootCommand};
 use skep_manager_core::routes::dns::DnsCommand;
 use skep_model::dns::DnsProvider;
-use skep_model::reboot::{RebootOptions, RebootPhase};
+use skep_model::reboot::{MaintenancePhase, RebootOptions};
 use skep_model::route::Route;
 use skep_model::user::Principal;
 use skep_model::{SecretBytes, ServiceSpec};
@@ -83,7 +83,7 @@ async fn follow_orders(cluster: &Cluster) -> Result<(), String> {
 
         let tables = cluster.checks.tables();
         let series: Vec<_> = reboots::series(&tables).into_iter().map(|(_, it)| (it.phase, &it.message)).collect();
-        let is_done = series.iter().all(|(phase, _)| *phase == RebootPhase::Done);
+        let is_done = series.iter().all(|(phase, _)| *phase == MaintenancePhase::Done);
         if is_done && rebooted.len() == cluster.hosts.len() {
             return Ok(());
         }

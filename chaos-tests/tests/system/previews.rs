@@ -167,6 +167,11 @@ fn ci_deploys_a_preview_on_cleaned_data_and_staging_stays_apart() {
     assert_ne!(key, "production-key");
     shop.prints("curl -s -H Host:shop.test 127.0.0.1/names", "Ann");
 
+    // The job may watch its own operations, and sees no others.
+    let operations = shop.ok(&format!("{ci} operation ls --all"));
+    assert!(operations.contains("deployment of shop-preview-fix-cart"), "{operations}");
+    assert!(!operations.contains("shop-staging"), "{operations}");
+
     shop.ok(&format!("{ci} preview up fix-cart --expires 15s"));
     shop.awaits("skep preview ls --format '{{.Name}}' | wc -l", "0");
     shop.ok("! { skep volume ls; skep secret ls; skep network ls; skep service ls; } | grep preview");

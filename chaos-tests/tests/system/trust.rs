@@ -71,7 +71,8 @@ fn root_ca_rotation_completes_once_every_node_has_a_new_certificate() {
     // nodes already get new certificates.
     worker.kill_daemon();
     await_worker_status(first, "Down");
-    cluster.host(2).ok(&["swarm", "ca", "--rotate", "-d"]);
+    let operation = cluster.host(2).ok(&["swarm", "ca", "--rotate", "-d"]);
+    assert!(first.ok(&["operation", "ls"]).contains(&operation[..12]), "{operation}");
     wait_until("the managers have certificates from the new root", LIMIT, || {
         let swarm = swarm_of(first);
         let issuer = swarm["TLSInfo"]["CertIssuerPublicKey"].as_str().unwrap().to_owned();

@@ -14,6 +14,7 @@ use tokio::signal::unix::Signal;
 
 use super::display::{print_log, show_service};
 use crate::client::{Client, escape};
+use crate::operations;
 use crate::output::Filters;
 use crate::output::{Tone, escape_controls, print_prose};
 use crate::watcher::{Display, Watcher};
@@ -37,47 +38,50 @@ pub(crate) async fn wait(
 ) -> anyhow::Result<WaitOutcome> {
     let detach_message =
         format!("The cluster continues with release {number}. 'skep releases -p {name}' shows the result.");
-    if args.detach {
-        let application: Application = client.get(&application_path(name)).await?;
-        let id = &application.release(number).with_context(|| format!("application {name} was removed"))?.operation;
-        print_prose(&format!(
-            "The cluster continues with release {number}. To wait for it, run 'skep operation watch {id:.12}'."
-        ))?;
-        return Ok(WaitOutcome::Detached);
-    }
+    let find_application = async || -> anyhow::Result<Application> {
+        client.find(&application_path(name)).await?.with_context(|| format!("application {name} was removed"))
+    };
     let mut view = ReleaseView::default();
     let poll = async |display: &mut Display| {
-        let application =
-            client.find(&application_path(name)).await?.with_context(|| format!("application {name} was removed"))?;
+        let application = find_application().await?;
+        let Some(release) = application.release(number) else { bail!(describe_absence(&application, number)) };
+        let id = &release.operation;
+        if args.detach {
+            print_prose(&format!(
+                "The cluster continues with release {number}. To wait for it, run 'skep operation watch {id:.12}'."
+            ))?;
+            return Ok(Some(WaitOutcome::Detached));
+        }
+
+        // The rollback of a failed release belongs to the same operation, or is a part of it.
+        if operations::fetch(client, id).await?.iter().any(|found| !found.state.has_ended()) {
+            view.show(client, display, &application, number).await;
+            return Ok(None);
+        }
+        // The operation may have ended after the first request.
+        let application = find_application().await?;
         view.show(client, display, &application, number).await;
         result(&application, number)
     };
     Watcher::with_detach_message(detach_message).quiet(args.quiet).run_with(interrupts, poll).await
 }
 
-/// Returns the result of a release, or `None` while it or its rollback is being deployed.
+/// Returns the result of a release whose operation has ended.
 fn result(application: &Application, number: u64) -> anyhow::Result<Option<WaitOutcome>> {
-    let name = &application.name;
     match application.release(number).map(|release| &release.state) {
         Some(ReleaseState::Deploying) => Ok(None),
         Some(ReleaseState::Succeeded) => Ok(Some(WaitOutcome::Succeeded)),
-        Some(ReleaseState::Failed(failure)) if is_returning(application, number, failure) => Ok(None),
         Some(ReleaseState::Failed(failure)) => bail!(describe_failure(application, number, failure)),
-        None if application.current == 0 => bail!("application {name} was removed"),
-        Some(ReleaseState::Replaced) | None => {
-            bail!("release {number} of {name} was replaced by a later one: see 'skep releases -p {name}'")
-        }
+        Some(ReleaseState::Replaced) | None => bail!(describe_absence(application, number)),
     }
 }
 
-/// Returns whether the automatic rollback of release `number` is still on its way.
-fn is_returning(application: &Application, number: u64, failure: &ReleaseFailure) -> bool {
-    application.is_rolling_out
-        && match failure.rollback {
-            AutomaticRollback::None => false,
-            AutomaticRollback::Whole => application.current < number,
-            AutomaticRollback::Code(_) => application.current == number + 1,
-        }
+fn describe_absence(application: &Application, number: u64) -> String {
+    let name = &application.name;
+    if application.current == 0 {
+        return format!("application {name} was removed");
+    }
+    format!("release {number} of {name} was replaced by a later one: see 'skep releases -p {name}'")
 }
 
 /// The things that were printed about a release, so that none is repeated.

@@ -180,6 +180,12 @@ pub fn may_see_details(tables: &Tables, user: &User, owner: Owner) -> bool {
     check_change(tables, user, owner, "").is_ok()
 }
 
+/// Returns whether a user may know of the objects of an owner. Only a deployer of previews does not see everything.
+#[must_use]
+pub fn is_visible(tables: &Tables, user: &User, owner: Owner) -> bool {
+    !user.spec.previews_only || tables.application(owner).is_some_and(|application| user.is_deployer_of(application))
+}
+
 /// Checks that a user may change the objects of an owner. `subject` names the object in the message: "service web".
 ///
 /// # Errors

@@ -61,7 +61,7 @@ pub fn find(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<P
 pub fn lasting(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Problem> {
     let mut problems = current(tables, reachable, now);
     for node in
-        tables.nodes.find(Key::Reboot).filter(|node| node.is_rebooting() && node.status.state == NodeState::Down)
+        tables.nodes.find(Key::Maintenance).filter(|node| node.is_rebooting() && node.status.state == NodeState::Down)
     {
         problems.retain(|problem| problem.node != node.display_name());
     }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use skep_model::node::{Evacuation as StoredEvacuation, NodeCsiInfo, NodeRemoval, NodeRole, TlsInfo};
-use skep_model::reboot::{RebootOptions, RebootPhase};
+use skep_model::reboot::{MaintenancePhase, RebootOptions};
 use skep_model::resources::{Platform, Resources};
 use skep_model::survival::Consequence;
 use skep_model::units::Nanos;
@@ -328,7 +328,7 @@ pub struct RebootStatus {
     /// The ID of the series.
     pub batch: String,
     pub node: String,
-    pub phase: RebootPhase,
+    pub phase: MaintenancePhase,
     /// What the phase waits for, or why the reboot has failed. It can contain text from the node.
     pub message: String,
     /// Whether only the daemon restarts, with another binary.

@@ -12,7 +12,7 @@ use crate::id::{NodeId, ServiceId, TaskId};
 use crate::managed_volume::{CopyId, CopyReport, CopyState, VolumeCopy};
 use crate::meta::Meta;
 use crate::node_key::{NodeKey, NodeTrust};
-use crate::reboot::{BootId, NodeReboot};
+use crate::reboot::{BootId, NodeMaintenance};
 use crate::resources::{Platform, Resources};
 use crate::subnet::Subnet;
 use crate::task::Slot;
@@ -478,7 +478,7 @@ pub struct Node {
     #[serde(skip)]
     pub public_addresses: BTreeSet<IpAddr>,
     #[serde(skip)]
-    pub reboot: Option<Box<NodeReboot>>,
+    pub maintenance: Option<Box<NodeMaintenance>>,
     #[serde(skip)]
     pub taints: Taints,
     #[serde(skip)]
@@ -501,7 +501,7 @@ impl Node {
             evacuation: None,
             takes_standby_copies: false,
             public_addresses: BTreeSet::new(),
-            reboot: None,
+            maintenance: None,
             taints: Taints::default(),
             trust: NodeTrust::default(),
         }
@@ -570,7 +570,7 @@ impl Node {
     /// Returns whether `skep node reboot` has taken the node out of service.
     #[must_use]
     pub fn is_rebooting(&self) -> bool {
-        self.reboot.as_ref().is_some_and(|reboot| !reboot.is_upgrade() && reboot.phase.is_out_of_service())
+        self.maintenance.as_ref().is_some_and(|reboot| !reboot.is_upgrade() && reboot.phase.is_out_of_service())
     }
 }
 

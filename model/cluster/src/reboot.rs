@@ -47,7 +47,7 @@ pub struct RebootOptions {
 
 /// One node's part in a series of reboots or upgrades. It stays until the next series begins.
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]
-pub struct NodeReboot {
+pub struct NodeMaintenance {
     /// The ID of the series.
     pub batch: OperationId,
     /// The node's place in the series, from 0.
@@ -55,7 +55,7 @@ pub struct NodeReboot {
     pub kind: MaintenanceKind,
     /// The services that did not work before the series began. Nothing waits for them.
     pub broken: BTreeSet<ServiceId>,
-    pub phase: RebootPhase,
+    pub phase: MaintenancePhase,
     /// The time at which `phase` began.
     pub since: Timestamp,
     /// What the phase waits for, or why the reboot has failed. May contain text from the node.
@@ -78,7 +78,7 @@ pub enum MaintenanceKind {
     },
 }
 
-impl NodeReboot {
+impl NodeMaintenance {
     #[must_use]
     pub const fn is_upgrade(&self) -> bool {
         matches!(self.kind, MaintenanceKind::Upgrade { .. })
@@ -93,15 +93,15 @@ impl NodeReboot {
     /// Returns whether the node has an order that stops its daemon. Nothing can take that order back.
     #[must_use]
     pub fn is_restarting(&self) -> bool {
-        self.phase == if self.is_upgrade() { RebootPhase::Running } else { RebootPhase::Rebooting }
+        self.phase == if self.is_upgrade() { MaintenancePhase::Running } else { MaintenancePhase::Rebooting }
     }
 }
 
-/// The phases of a [`NodeReboot`], in their order.
+/// The phases of a [`NodeMaintenance`], in their order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Extensible, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
-pub enum RebootPhase {
+pub enum MaintenancePhase {
     /// Another node comes first.
     #[default]
     Queued,
@@ -125,7 +125,7 @@ pub enum RebootPhase {
     Skipped,
 }
 
-impl RebootPhase {
+impl MaintenancePhase {
     #[must_use]
     pub fn has_ended(self) -> bool {
         self >= Self::Done

@@ -132,7 +132,7 @@ fn node() -> Node {
         evacuation: None,
         takes_standby_copies: false,
         public_addresses: BTreeSet::new(),
-        reboot: None,
+        maintenance: None,
         taints: Default::default(),
         trust: Default::default(),
     }

@@ -41,8 +41,8 @@ pub enum Key {
     Unconnected,
     /// The nodes that are being removed or drained, and the services that are being removed.
     Leaving,
-    /// The nodes that belong to the current or the last series of reboots.
-    Reboot,
+    /// The nodes that belong to the current or the last series of reboots or upgrades.
+    Maintenance,
     /// The nodes that report local volumes, and the tasks that mount volumes.
     Volumes,
     /// The exclusive tasks that may be running.
@@ -137,7 +137,7 @@ impl Indexed for Node {
             (!self.has_connected(), Key::Unconnected),
             (is_leaving, Key::Leaving),
             (!description.conditions.is_empty() || self.taints != Default::default(), Key::Impaired),
-            (self.reboot.is_some(), Key::Reboot),
+            (self.maintenance.is_some(), Key::Maintenance),
             (has_volumes, Key::Volumes),
         ]);
         tunnel_keys.chain(others).chain([Key::Hostname(description.hostname.clone())]).collect()

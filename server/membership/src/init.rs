@@ -121,7 +121,7 @@ impl Swarm {
             evacuation: None,
             takes_standby_copies: false,
             public_addresses: BTreeSet::new(),
-            reboot: None,
+            maintenance: None,
             taints: Default::default(),
             trust: Default::default(),
         };

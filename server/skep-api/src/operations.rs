@@ -41,7 +41,11 @@ pub(crate) async fn list(
     Query(query): Query<IdQuery>,
 ) -> Result<Json<Vec<api::Operation>>, ApiError> {
     let tables = state.swarm.manager().await?.read().await?;
-    let all = operations::list(&tables, now());
+    let mut all = operations::list(&tables, now());
+    if let Identity::User(user) = &caller.identity {
+        // A command returns the whole ID. It also finds the removal of a preview, whose owner is gone in the end.
+        all.retain(|header| access::is_visible(&tables, user, header.owner) || header.id.to_string() == query.id);
+    }
     let is_wanted =
         |header: &&Operation| [header.id, header.family()].iter().any(|id| id.to_string().starts_with(&query.id));
     Ok(Json(all.iter().filter(is_wanted).map(|header| describe(&tables, &caller, header, &all)).collect()))

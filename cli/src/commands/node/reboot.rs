@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use skep_api_types::node::{RebootPlan, RebootRequest, RebootStatus};
 use skep_api_types::operation::Started;
-use skep_model::reboot::{RebootOptions, RebootPhase};
+use skep_model::reboot::{MaintenancePhase, RebootOptions};
 use skep_model::units::Nanos;
 
 use crate::client::Client;
@@ -120,7 +120,7 @@ pub(crate) async fn watch(client: &Client, batch: &str) -> anyhow::Result<()> {
             series.retain(|status| status.batch == batch);
             for (position, status) in series.iter().enumerate() {
                 let node = escape_controls(&status.node);
-                if status.phase == RebootPhase::Done && printed.insert(position) {
+                if status.phase == MaintenancePhase::Done && printed.insert(position) {
                     let result = if status.is_upgrade { "runs the binary, and is healthy" } else { "rebooted" };
                     display.suspend(|| print_line(&format!("{node}: {result}")))?;
                 } else if !status.phase.has_ended() && !status.message.is_empty() {
@@ -134,10 +134,10 @@ pub(crate) async fn watch(client: &Client, batch: &str) -> anyhow::Result<()> {
     let is_upgrade =
         series.first().context("another series has begun since: see 'skep operation ls --all'")?.is_upgrade;
     let (noun, verb) = if is_upgrade { ("upgrade", "changed") } else { ("reboot", "rebooted") };
-    let skipped = series.iter().filter(|status| status.phase == RebootPhase::Skipped);
+    let skipped = series.iter().filter(|status| status.phase == MaintenancePhase::Skipped);
     let skipped = skipped.map(|status| status.node.as_str()).collect::<Vec<_>>().join(", ");
     let rest = if skipped.is_empty() { String::new() } else { format!(". Not {verb}: {skipped}") };
-    match series.iter().find(|status| status.phase == RebootPhase::Failed) {
+    match series.iter().find(|status| status.phase == MaintenancePhase::Failed) {
         Some(failed) => {
             bail!(escape_controls(&format!("the {noun} of {} has failed: {}{rest}", failed.node, failed.message)))
         }

@@ -3,9 +3,11 @@
 use anyhow::Context as _;
 use skep_api_types::node::Node;
 use skep_api_types::swarm::Swarm;
+use skep_model::operation::OperationKind;
 
 use crate::client::Client;
 use crate::commands::values::nanos;
+use crate::operations;
 use crate::output::print_line;
 use crate::watcher::{Amount, Watcher};
 
@@ -24,7 +26,7 @@ pub(crate) struct CaArgs {
     /// Validity period for node certificates, such as 2160h
     #[arg(long, value_name = "TIME", requires = "rotate")]
     cert_expiry: Option<String>,
-    /// Exit immediately instead of waiting for the root rotation to converge
+    /// Print the ID of the operation instead of waiting for the rotation
     #[arg(short, long, requires = "rotate")]
     detach: bool,
     /// Suppress progress output
@@ -48,7 +50,7 @@ pub(super) async fn run(client: &Client, args: CaArgs) -> anyhow::Result<()> {
     }
     client.update(&format!("/swarm/update?version={}", swarm.version.index), &spec).await?;
     if args.detach {
-        return Ok(());
+        return operations::print_running(client, OperationKind::CaRotation).await;
     }
     wait(client, args.quiet).await?;
     show(&client.get("/swarm").await?)

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_model::agreement::{DifferenceKind, StateDifference, StateHash, StateReport};
-use skep_model::reboot::RebootPhase;
+use skep_model::reboot::MaintenancePhase;
 use skep_model::{Cluster, Timestamp};
 use skep_tables::{Tables, Transaction};
 
@@ -22,9 +22,9 @@ pub struct Comparison {
 #[must_use]
 pub fn should_compare(tables: &Tables, voters: &BTreeSet<u64>) -> bool {
     // Two builds can have the same version number, but different fields.
-    let is_upgrading = reboots::series(tables)
-        .iter()
-        .any(|(_, reboot)| reboot.is_upgrade() && !matches!(reboot.phase, RebootPhase::Done | RebootPhase::Skipped));
+    let is_upgrading = reboots::series(tables).iter().any(|(_, reboot)| {
+        reboot.is_upgrade() && !matches!(reboot.phase, MaintenancePhase::Done | MaintenancePhase::Skipped)
+    });
     // The last manager that remains is a majority, which ends any doubt.
     let has_doubts = tables.cluster().is_some_and(|cluster| !cluster.state_differences.is_empty());
     !is_upgrading && (voters.len() > 1 || has_doubts)
@@ -96,7 +96,7 @@ impl Comparison {
 #[cfg(test)]
 mod tests {
     use skep_model::node::testing;
-    use skep_model::reboot::NodeReboot;
+    use skep_model::reboot::NodeMaintenance;
     use skep_model::{Node, OperationId, fixtures};
 
     use super::*;
@@ -178,9 +178,9 @@ mod tests {
     #[test]
     fn managers_are_not_compared_until_an_upgrade_has_ended() {
         for (phase, expected) in
-            [(RebootPhase::Running, false), (RebootPhase::Failed, false), (RebootPhase::Done, true)]
+            [(MaintenancePhase::Running, false), (MaintenancePhase::Failed, false), (MaintenancePhase::Done, true)]
         {
-            let reboot = NodeReboot {
+            let reboot = NodeMaintenance {
                 batch: OperationId::from_u128(1),
                 position: 0,
                 kind: skep_model::reboot::MaintenanceKind::Upgrade { digest: "digest".to_owned() },
@@ -193,7 +193,7 @@ mod tests {
                 had_proxy_problem: false,
             };
             let mut transaction = Transaction::new(Timestamp::NEVER);
-            transaction.create(Node { reboot: Some(Box::new(reboot)), ..testing::node(1) });
+            transaction.create(Node { maintenance: Some(Box::new(reboot)), ..testing::node(1) });
             let mut tables = new_cluster();
             tables.apply_to_copy(transaction).unwrap();
             assert_eq!(should_compare(&tables, &[1, 2, 3].into()), expected, "{phase:?}");

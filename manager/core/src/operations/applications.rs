@@ -1,7 +1,7 @@
 //! The headers of the operations on applications and services.
 
 use skep_model::adoption::AdoptionPhase;
-use skep_model::application::Rollout;
+use skep_model::application::{AutomaticRollback, ReleaseReason, ReleaseState, Rollout};
 use skep_model::backup_test::{TestPhase, TestRun};
 use skep_model::git::{GitRunState, short_commit};
 use skep_model::operation::Claim::{Exclusive, Shared};
@@ -9,7 +9,7 @@ use skep_model::operation::{OperationKind, Priority, Resource};
 use skep_model::preview::Preview;
 use skep_model::units::Nanos;
 use skep_model::{
-    Adoption, Application, ManagedVolumeId, ObjectKey, Operation, OperationId, Owner, Service, Timestamp,
+    Adoption, Application, ManagedVolumeId, ObjectKey, Operation, OperationId, Owner, Release, Service, Timestamp,
 };
 use skep_tables::{Key, Tables};
 
@@ -73,10 +73,19 @@ pub(crate) fn deployment_of(application: &Application) -> Operation {
     }
 }
 
+/// Returns the release whose failure the cluster has answered with `next`, a rollback of the code.
+fn failed_before<'a>(tables: &'a Tables, application: &Application, next: &Release) -> Option<&'a Release> {
+    let ReleaseReason::CodeRollback(_) = next.reason else { return None };
+    let before = release(tables, application, next.number.checked_sub(1)?)?;
+    let ReleaseState::Failed(failure) = &before.state else { return None };
+    matches!(failure.rollback, AutomaticRollback::Code(_)).then_some(before)
+}
+
 fn of_rollout(tables: &Tables, application: &Application, rollout: &Rollout) -> Option<Operation> {
     let release = release(tables, application, rollout.undoes.unwrap_or(application.current))?;
     let mut header = deployment_of(application);
     header.id = ids::same(release.id.to_bytes());
+    header.parent = failed_before(tables, application, release).map(|failed| ids::same(failed.id.to_bytes()));
     header.title += &format!(" (release {})", release.number);
     header.author = Some(release.origin.user.clone()).filter(|user| !user.is_empty());
     header.since = rollout.started_at;

@@ -3,7 +3,7 @@
 use skep_model::node::{Drain, DrainPhase, NodeRemoval, RemovalRequest};
 use skep_model::operation::Claim::{Exclusive, Shared};
 use skep_model::operation::{OperationKind, OperationState, Resource, WaitReason};
-use skep_model::reboot::{NodeReboot, RebootPhase};
+use skep_model::reboot::{MaintenancePhase, NodeMaintenance};
 use skep_model::units::Nanos;
 use skep_model::{Node, NodeRole, ObjectKey, Operation, Timestamp};
 use skep_tables::{Key, Tables};
@@ -47,12 +47,12 @@ pub(super) fn declare(tables: &Tables) -> Vec<Operation> {
     all
 }
 
-fn reboots(tables: &Tables) -> impl Iterator<Item = (&Node, &NodeReboot)> {
-    tables.nodes.find(Key::Reboot).filter_map(|node| Some((&**node, node.reboot.as_deref()?)))
+fn reboots(tables: &Tables) -> impl Iterator<Item = (&Node, &NodeMaintenance)> {
+    tables.nodes.find(Key::Maintenance).filter_map(|node| Some((&**node, node.maintenance.as_deref()?)))
 }
 
 /// Returns the header of a series of reboots, in which it is the turn of `node`.
-pub(crate) fn of_reboot(tables: &Tables, node: &Node, reboot: &NodeReboot) -> Operation {
+pub(crate) fn of_reboot(tables: &Tables, node: &Node, reboot: &NodeMaintenance) -> Operation {
     let name = node.display_name();
     let noun = reboot.noun();
     let kind = if reboot.is_upgrade() { OperationKind::Upgrade } else { OperationKind::Reboot };
@@ -71,14 +71,14 @@ pub(crate) fn of_reboot(tables: &Tables, node: &Node, reboot: &NodeReboot) -> Op
             header.claims.insert(Resource::ClusterVersion, Shared);
         }
     }
-    if reboot.phase <= RebootPhase::Checking {
+    if reboot.phase <= MaintenancePhase::Checking {
         header.state = OperationState::Queued(reboot.blocker.map_or(WaitReason::Precondition, WaitReason::Claim));
     }
     // Once the node is back, one of its services may need a restore.
-    if reboot.phase <= RebootPhase::Rebooting {
+    if reboot.phase <= MaintenancePhase::Rebooting {
         header.claims.insert(Resource::Node(node.id), Exclusive);
     }
-    if reboot.phase <= RebootPhase::Recovering && node.role() == NodeRole::Manager {
+    if reboot.phase <= MaintenancePhase::Recovering && node.role() == NodeRole::Manager {
         header.claims.insert(Resource::Quorum, Exclusive);
     }
     header

@@ -8,7 +8,7 @@ use skep_model::dns::DnsControl;
 use skep_model::node::{DiskUsage, NodeRemoval, PortConflict};
 use skep_model::node_key::{RefusalReason, RefusedHost};
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
-use skep_model::reboot::RebootPhase;
+use skep_model::reboot::MaintenancePhase;
 use skep_model::remedy::Remedy;
 use skep_model::units::ByteSize;
 use skep_model::{Network, Node, NodeState, Timestamp};
@@ -53,7 +53,7 @@ pub(super) fn find(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -
                 format!("skep node rm {argument}"),
             )));
         }
-        if let Some(reboot) = node.reboot.as_ref().filter(|reboot| reboot.phase == RebootPhase::Failed) {
+        if let Some(reboot) = node.maintenance.as_ref().filter(|reboot| reboot.phase == MaintenancePhase::Failed) {
             let title = format!("the {} of node {name} has failed", reboot.noun());
             let next = if reboot.is_upgrade() {
                 Remedy::run("Upgrade the remaining nodes", "skep upgrade")

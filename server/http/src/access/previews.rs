@@ -1,11 +1,12 @@
 //! Keeps a deployer that only has previews from seeing other applications. The code of any branch may hold its token.
 
 use serde::Deserialize;
+use skep_manager_core::access::is_visible;
 use skep_model::{Owner, User};
 use skep_raft_store::Tables;
 
 use super::Call;
-use super::redaction::{Redaction, is_visible};
+use super::redaction::Redaction;
 use crate::query::Query;
 use crate::{ApiError, lookup, names};
 
@@ -27,8 +28,8 @@ pub(super) fn check(tables: &Tables, user: &User, call: &Call) -> Result<Option<
         }
         // The usual redactions leave out the objects of others.
         "/services" | "/services/{id}" | "/tasks" | "/tasks/{id}" | "/networks" | "/networks/{id}" => return Ok(None),
-        // The handler only knows the services that the caller sees.
-        "/logs" => return Ok(None),
+        // The handlers only know the services and operations that the caller sees.
+        "/logs" | "/operations" => return Ok(None),
         "/previews" => return Ok(Some(Redaction::Previews)),
         "/routes" => return Ok(Some(Redaction::Routes)),
         "/resolve" => return Ok(Some(Redaction::Resolution)),

@@ -28,6 +28,7 @@ use skep_api_types::service::Service;
 use skep_api_types::system::{Info, SwarmInfo};
 use skep_api_types::task::{AttachedNetwork, NetworkAttachment, Task};
 use skep_api_types::volume::{Volume, VolumeList};
+use skep_manager_core::access::is_visible;
 use skep_manager_core::access::may_see_details;
 use skep_model::container::ContainerSpec;
 use skep_model::owner::NAMESPACE_LABEL;
@@ -185,11 +186,6 @@ async fn map_list<T: Serialize + DeserializeOwned>(
 enum View<'a> {
     ReadOnlySocket,
     User { tables: Arc<Tables>, user: &'a User },
-}
-
-/// Returns whether a user may know of the objects of an owner.
-pub(super) fn is_visible(tables: &Tables, user: &User, owner: Owner) -> bool {
-    !user.spec.previews_only || tables.application(owner).is_some_and(|application| user.is_deployer_of(application))
 }
 
 impl View<'_> {

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use skep_model::condition::ConditionKind;
 use skep_model::operation::Resource;
-use skep_model::reboot::{MaintenanceKind, NodeReboot, RebootOptions, RebootPhase};
+use skep_model::reboot::{MaintenanceKind, MaintenancePhase, NodeMaintenance, RebootOptions};
 use skep_model::{Extensible, Node, NodeId, NodeState, OperationId, Service, Timestamp};
 use skep_tables::{Tables, Transaction};
 
@@ -67,8 +67,8 @@ pub(crate) fn cancel(draft: &mut Draft<'_>) -> Result<(), ControlError> {
     for (node, reboot) in series(draft.base()) {
         // The claims must stay until other commands can see that the node is away.
         let is_going_down = reboot.is_restarting() && node.status.state != NodeState::Down;
-        if !is_going_down && !matches!(reboot.phase, RebootPhase::Done | RebootPhase::Skipped) {
-            draft.put(in_phase(node, RebootPhase::Skipped, "cancelled".to_owned(), now))?;
+        if !is_going_down && !matches!(reboot.phase, MaintenancePhase::Done | MaintenancePhase::Skipped) {
+            draft.put(in_phase(node, MaintenancePhase::Skipped, "cancelled".to_owned(), now))?;
         }
     }
     Ok(())
@@ -84,7 +84,7 @@ fn reboots_of(nodes: &[NodeId], options: &RebootOptions) -> Series {
 /// Returns the ID of the running series if a command only repeats it.
 fn repeated_series(tables: &Tables, wanted: &Series) -> Option<OperationId> {
     let (_, reboot) = current(tables)?;
-    let planned = series(tables).into_iter().filter(|(_, other)| other.phase != RebootPhase::Skipped);
+    let planned = series(tables).into_iter().filter(|(_, other)| other.phase != MaintenancePhase::Skipped);
     let planned: Series = planned.map(|(node, other)| (node.id, other.kind.clone())).collect();
     (planned == *wanted).then_some(reboot.batch)
 }
@@ -92,25 +92,25 @@ fn repeated_series(tables: &Tables, wanted: &Series) -> Option<OperationId> {
 /// Replaces the last series with a new one.
 fn start(tables: &Tables, tx: &mut Transaction, batch: OperationId, nodes: &[&Node], work: &Series) {
     for (node, _) in series(tables).into_iter().filter(|(old, _)| nodes.iter().all(|new| new.id != old.id)) {
-        tx.update(Node { reboot: None, ..node.clone() });
+        tx.update(Node { maintenance: None, ..node.clone() });
     }
     // Writing the cluster makes one of two series fail that start at the same time.
     tables.cluster().inspect(|cluster| tx.update(skep_model::Cluster::clone(cluster)));
     let broken: BTreeSet<_> = broken_services(tables, tx.at).map(|service| service.id).collect();
     for (node, position) in nodes.iter().copied().zip(0..) {
-        let reboot = NodeReboot {
+        let reboot = NodeMaintenance {
             batch,
             position,
             kind: work[&node.id].clone(),
             broken: broken.clone(),
-            phase: RebootPhase::Queued,
+            phase: MaintenancePhase::Queued,
             since: tx.at,
             message: String::new(),
             boot: None,
             blocker: None,
             had_proxy_problem: node.description.conditions.contains_key(&ConditionKind::Proxy),
         };
-        tx.update(Node { reboot: Some(Box::new(reboot)), ..node.clone() });
+        tx.update(Node { maintenance: Some(Box::new(reboot)), ..node.clone() });
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use skep_model::certificate::HookState;
 use skep_model::condition::ConditionKind;
 use skep_model::dns::DnsControl;
-use skep_model::reboot::{MaintenanceKind, NodeReboot, PREVIOUS, RebootPhase};
+use skep_model::reboot::{MaintenanceKind, MaintenancePhase, NodeMaintenance, PREVIOUS};
 use skep_model::units::describe_duration;
 use skep_model::volume_operation::Phase;
 use skep_model::{Node, NodeState, OperationId, Service, Task, TaskState, Timestamp, VolumeOperation};
@@ -33,7 +33,7 @@ const STABLE_HEARTBEATS: u32 = 5;
 enum Progress {
     /// The phase waits for this. The text must not change with the time, because it is stored.
     Waiting(String),
-    Next(RebootPhase),
+    Next(MaintenancePhase),
     Failed(String),
 }
 
@@ -42,19 +42,19 @@ enum Progress {
 pub fn plan(tables: &Tables, quorum: &Quorum, now: Timestamp) -> Transaction {
     let mut tx = Transaction::new(now);
     let Some((node, reboot)) = current(tables) else { return tx };
-    if series(tables).iter().any(|(_, other)| other.phase == RebootPhase::Failed) {
-        enter(tables, &mut tx, node, RebootPhase::Skipped, "an earlier node has failed".to_owned());
+    if series(tables).iter().any(|(_, other)| other.phase == MaintenancePhase::Failed) {
+        enter(tables, &mut tx, node, MaintenancePhase::Skipped, "an earlier node has failed".to_owned());
         return tx;
     }
 
     let step = Step { tables, quorum, node, reboot, now };
     let timeout = time_limit(reboot);
-    let is_late = reboot.phase != RebootPhase::MovingVolumes && now.end_of_wait(reboot.since, timeout).is_none();
+    let is_late = reboot.phase != MaintenancePhase::MovingVolumes && now.end_of_wait(reboot.since, timeout).is_none();
 
     let header = operations::of_reboot(tables, node, reboot);
     let mut blocker = None;
     let progress = match operations::admit(&header, &operations::running(tables)) {
-        Admission::WaitFor(holder) if reboot.phase == RebootPhase::Checking => {
+        Admission::WaitFor(holder) if reboot.phase == MaintenancePhase::Checking => {
             blocker = Some(holder.id);
             Progress::Waiting(format!("waiting for the {}", holder.title))
         }
@@ -63,17 +63,17 @@ pub fn plan(tables: &Tables, quorum: &Quorum, now: Timestamp) -> Transaction {
     match progress {
         Progress::Next(phase) => {
             enter(tables, &mut tx, node, phase, String::new());
-            if reboot.phase == RebootPhase::Checking {
+            if reboot.phase == MaintenancePhase::Checking {
                 operations::take_claims(tables, &mut tx, &header);
             }
         }
-        Progress::Failed(reason) => enter(tables, &mut tx, node, RebootPhase::Failed, reason),
+        Progress::Failed(reason) => enter(tables, &mut tx, node, MaintenancePhase::Failed, reason),
         Progress::Waiting(message) if is_late => {
             let mut reason = format!("gave up after {} of {message}", describe_duration(timeout));
             if reboot.is_upgrade() && reboot.is_restarting() {
                 reason += &format!(". If the new daemon does not start, run '{PREVIOUS} setup --force' on its host");
             }
-            enter(tables, &mut tx, node, RebootPhase::Failed, reason);
+            enter(tables, &mut tx, node, MaintenancePhase::Failed, reason);
         }
         Progress::Waiting(message) if message == reboot.message && blocker == reboot.blocker => {}
         Progress::Waiting(message) => tx.update(with_reboot(node, |reboot| {
@@ -84,16 +84,16 @@ pub fn plan(tables: &Tables, quorum: &Quorum, now: Timestamp) -> Transaction {
     tx
 }
 
-fn time_limit(reboot: &NodeReboot) -> Duration {
+fn time_limit(reboot: &NodeMaintenance) -> Duration {
     match &reboot.kind {
-        MaintenanceKind::Upgrade { .. } if reboot.phase > RebootPhase::Checking => UPGRADE_TIMEOUT,
+        MaintenanceKind::Upgrade { .. } if reboot.phase > MaintenancePhase::Checking => UPGRADE_TIMEOUT,
         MaintenanceKind::Reboot(options) if options.timeout.0 > 0 => options.timeout.duration(),
         MaintenanceKind::Upgrade { .. } | MaintenanceKind::Reboot(_) => TIMEOUT_DEFAULT,
     }
 }
 
 /// Waits for `reason` if there is one, and otherwise goes on to `next`.
-fn after(reason: Option<String>, next: RebootPhase) -> Progress {
+fn after(reason: Option<String>, next: MaintenancePhase) -> Progress {
     reason.map_or(Progress::Next(next), Progress::Waiting)
 }
 
@@ -111,7 +111,7 @@ struct Step<'a> {
     tables: &'a Tables,
     quorum: &'a Quorum,
     node: &'a Node,
-    reboot: &'a NodeReboot,
+    reboot: &'a NodeMaintenance,
     now: Timestamp,
 }
 
@@ -119,25 +119,27 @@ impl Step<'_> {
     /// Adds the changes of other objects than the node to `tx`.
     fn take(&self, tx: &mut Transaction) -> Progress {
         match self.reboot.phase {
-            RebootPhase::Queued => Progress::Next(RebootPhase::Checking),
-            RebootPhase::Checking => self.await_turn(),
-            RebootPhase::MovingVolumes => self.move_volumes(tx),
-            RebootPhase::Emptying => self.empty_node(tx),
-            RebootPhase::Running => self.await_command(),
-            RebootPhase::Confirming => self.confirm(),
-            RebootPhase::Rebooting => self.await_boot(),
-            RebootPhase::Recovering => self.await_recovery(tx),
-            RebootPhase::Balancing => self.await_balance(),
-            RebootPhase::Done | RebootPhase::Failed | RebootPhase::Skipped => unreachable!("`current` skips these"),
+            MaintenancePhase::Queued => Progress::Next(MaintenancePhase::Checking),
+            MaintenancePhase::Checking => self.await_turn(),
+            MaintenancePhase::MovingVolumes => self.move_volumes(tx),
+            MaintenancePhase::Emptying => self.empty_node(tx),
+            MaintenancePhase::Running => self.await_command(),
+            MaintenancePhase::Confirming => self.confirm(),
+            MaintenancePhase::Rebooting => self.await_boot(),
+            MaintenancePhase::Recovering => self.await_recovery(tx),
+            MaintenancePhase::Balancing => self.await_balance(),
+            MaintenancePhase::Done | MaintenancePhase::Failed | MaintenancePhase::Skipped => {
+                unreachable!("`current` skips these")
+            }
         }
     }
 
     fn await_turn(&self) -> Progress {
         let next = match &self.reboot.kind {
             // Containers and the proxy outlast the daemon, so nothing has to leave the node.
-            MaintenanceKind::Upgrade { .. } => RebootPhase::Running,
-            MaintenanceKind::Reboot(options) if options.move_volumes => RebootPhase::MovingVolumes,
-            MaintenanceKind::Reboot(_) => RebootPhase::Emptying,
+            MaintenanceKind::Upgrade { .. } => MaintenancePhase::Running,
+            MaintenanceKind::Reboot(options) if options.move_volumes => MaintenancePhase::MovingVolumes,
+            MaintenanceKind::Reboot(_) => MaintenancePhase::Emptying,
         };
         after(self.unready_cluster(), next)
     }
@@ -151,7 +153,7 @@ impl Step<'_> {
             return Progress::Failed(reason);
         }
         let has_command = matches!(&self.reboot.kind, MaintenanceKind::Reboot(options) if !options.command.is_empty());
-        let next = if has_command { RebootPhase::Running } else { RebootPhase::Confirming };
+        let next = if has_command { MaintenancePhase::Running } else { MaintenancePhase::Confirming };
         after(self.move_tasks(tx).or_else(|| self.remaining_visitors()), next)
     }
 
@@ -173,13 +175,13 @@ impl Step<'_> {
         if must_not_lead(self.quorum, self.node) {
             return Progress::Waiting("handing over the leadership".to_owned());
         }
-        after(self.unready_cluster().or_else(|| self.remaining_visitors()), RebootPhase::Rebooting)
+        after(self.unready_cluster().or_else(|| self.remaining_visitors()), MaintenancePhase::Rebooting)
     }
 
     fn await_boot(&self) -> Progress {
         // The node is also ready before it goes down, so only a new boot ID shows that it is back.
         if self.node.status.state == NodeState::Ready && self.node.description.boot != self.reboot.boot {
-            return Progress::Next(RebootPhase::Recovering);
+            return Progress::Next(MaintenancePhase::Recovering);
         }
         Progress::Waiting("waiting for the node to reboot".to_owned())
     }
@@ -195,19 +197,19 @@ impl Step<'_> {
         }
 
         // The tasks of the next node fill this one. After the last node, nothing else would.
-        let has_next = series(self.tables).iter().any(|(_, other)| other.phase == RebootPhase::Queued);
+        let has_next = series(self.tables).iter().any(|(_, other)| other.phase == MaintenancePhase::Queued);
         if has_next || self.reboot.is_upgrade() {
-            return Progress::Next(RebootPhase::Done);
+            return Progress::Next(MaintenancePhase::Done);
         }
         rebalance::write(self.tables, tx, rebalance::harmless_moves(self.tables));
-        Progress::Next(RebootPhase::Balancing)
+        Progress::Next(MaintenancePhase::Balancing)
     }
 
     fn await_balance(&self) -> Progress {
         if awaited::services(self.tables).any(|service| rebalance::is_moving(service)) {
             return Progress::Waiting("restoring the balance".to_owned());
         }
-        Progress::Next(RebootPhase::Done)
+        Progress::Next(MaintenancePhase::Done)
     }
 
     /// Returns the reason why the cluster cannot do without the node yet.
@@ -256,7 +258,7 @@ impl Step<'_> {
         });
         match operation {
             Some(operation) => Progress::Waiting(format!("moving {}", Vec::from_iter(operation.volumes()).join(", "))),
-            None => Progress::Next(RebootPhase::Emptying),
+            None => Progress::Next(MaintenancePhase::Emptying),
         }
     }
 

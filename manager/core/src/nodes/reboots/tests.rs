@@ -47,7 +47,7 @@ fn boot(site: &mut Site, number: u128) {
     site.world.node(number, |node| node.description.boot = Some(BootId::random()));
 }
 
-fn phases(site: &Site) -> Vec<RebootPhase> {
+fn phases(site: &Site) -> Vec<MaintenancePhase> {
     series(&site.world.tables).iter().map(|(_, reboot)| reboot.phase).collect()
 }
 
@@ -69,7 +69,7 @@ fn node_only_reboots_without_tasks_visitors_and_the_leadership() {
         boot(&mut site, number);
     }
     assert!(next_work(&mut site).is_none());
-    assert_eq!(phases(&site), [RebootPhase::Done; 3]);
+    assert_eq!(phases(&site), [MaintenancePhase::Done; 3]);
     assert_eq!((site.nodes_of("api"), site.in_dns()), (vec![1, 2, 3], vec![1, 2, 3]));
 }
 
@@ -82,7 +82,7 @@ fn failed_command_ends_the_series_and_returns_the_node_to_service() {
     let work = next_work(&mut site).unwrap();
     answer(&mut site, work, Err(WorkError { message: "dpkg was interrupted".into(), is_temporary: false }));
     assert!(next_work(&mut site).is_none());
-    assert_eq!(phases(&site), [RebootPhase::Failed, RebootPhase::Skipped]);
+    assert_eq!(phases(&site), [MaintenancePhase::Failed, MaintenancePhase::Skipped]);
     assert_eq!(site.in_dns(), [1, 2, 3]);
 }
 
@@ -93,7 +93,7 @@ fn command_that_reboots_the_node_does_not_run_again() {
     next_work(&mut site).unwrap();
     boot(&mut site, 2);
     assert!(work_of_node(&site.world.tables, NodeId::from_u128(2)).is_none() && next_work(&mut site).is_none());
-    assert_eq!(phases(&site), [RebootPhase::Failed, RebootPhase::Skipped]);
+    assert_eq!(phases(&site), [MaintenancePhase::Failed, MaintenancePhase::Skipped]);
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn node_that_does_not_return_ends_the_series() {
     site.set_state(2, NodeState::Down);
     site.pass(60);
     assert!(next_work(&mut site).is_none());
-    assert_eq!(phases(&site), [RebootPhase::Failed, RebootPhase::Skipped]);
+    assert_eq!(phases(&site), [MaintenancePhase::Failed, MaintenancePhase::Skipped]);
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn tasks_that_fail_elsewhere_keep_their_node_running() {
     site.pass(10);
     start(&mut site, &home, RebootOptions::default()).unwrap();
     assert!(next_work(&mut site).is_none());
-    assert_eq!(phases(&site), [RebootPhase::Failed]);
+    assert_eq!(phases(&site), [MaintenancePhase::Failed]);
 }
 
 #[test]
@@ -156,7 +156,7 @@ fn service_with_a_volume_waits_for_its_node_as_the_dry_run_says() {
     assert_eq!(site.nodes_of("db"), [home]);
     boot(&mut site, home);
     assert!(next_work(&mut site).is_none());
-    assert_eq!((phases(&site), site.nodes_of("db")), (vec![RebootPhase::Done], vec![home]));
+    assert_eq!((phases(&site), site.nodes_of("db")), (vec![MaintenancePhase::Done], vec![home]));
 }
 
 #[test]
@@ -203,7 +203,7 @@ fn upgrade_takes_the_leader_last_and_moves_no_task() {
         answer(&mut site, work, Ok(WorkOutput::default()));
     }
     assert!(next_work(&mut site).is_none());
-    assert_eq!(phases(&site), [RebootPhase::Done; 3]);
+    assert_eq!(phases(&site), [MaintenancePhase::Done; 3]);
 }
 
 #[test]
@@ -260,5 +260,5 @@ fn upgrade_outlasts_a_power_cut_and_stops_at_a_daemon_that_does_not_stay() {
     site.set_state(2, NodeState::Down);
     site.pass(120);
     assert!(next_work(&mut site).is_none());
-    assert_eq!(phases(&site), [RebootPhase::Failed, RebootPhase::Skipped, RebootPhase::Skipped]);
+    assert_eq!(phases(&site), [MaintenancePhase::Failed, MaintenancePhase::Skipped, MaintenancePhase::Skipped]);
 }

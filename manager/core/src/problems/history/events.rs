@@ -7,7 +7,7 @@ use skep_model::application::{Application, Release, ReleaseState};
 use skep_model::git::{GitRunState, short_commit};
 use skep_model::history::{EventKind, HistoryEvent, ReleaseSwitch};
 use skep_model::problem::ProblemSubject;
-use skep_model::reboot::RebootPhase;
+use skep_model::reboot::MaintenancePhase;
 use skep_model::task::{FailureKind, RestartCondition, Slot};
 use skep_model::volume_operation::{Phase, Request, VolumeOperation};
 use skep_model::{
@@ -197,7 +197,7 @@ impl<'a> Recorder<'a> {
     }
 
     fn node(&mut self, old: &Node, new: &Node) {
-        let phase = |node: &Node| node.reboot.as_ref().map(|reboot| reboot.phase);
+        let phase = |node: &Node| node.maintenance.as_ref().map(|reboot| reboot.phase);
         let is_down = |node: &Node| node.status.state == NodeState::Down;
         if old.description.hostname.is_empty() && !new.description.hostname.is_empty() {
             self.about_node(new, "joined the cluster");
@@ -217,12 +217,12 @@ impl<'a> Recorder<'a> {
             Availability::Pause => self.about_node(new, "was paused"),
             Availability::Drain => self.about_node(new, "was drained"),
         }
-        match &new.reboot {
+        match &new.maintenance {
             Some(reboot) if phase(old) == Some(reboot.phase) => {}
             Some(reboot) if reboot.is_restarting() => {
                 self.about_node(new, &format!("began a planned {}", reboot.noun()))
             }
-            Some(reboot) if reboot.phase == RebootPhase::Failed => {
+            Some(reboot) if reboot.phase == MaintenancePhase::Failed => {
                 self.about_node(new, &format!("failed its planned {}: {}", reboot.noun(), reboot.message));
             }
             Some(_) | None => {}
