@@ -351,6 +351,13 @@ async fn read_scope(
     let (tags, _) = lists(request.uri())?;
     let scope = ImageScope::of(state, caller, application).await?.for_name(tags.first().map_or("", String::as_str));
     let owner = if scope.is_confined() { scope.application()?.owner() } else { scope.owner().unwrap_or_default() };
+    // The build must know the bases of the deployed images. Another manager may have built those a moment ago.
+    if let Ok(application) = scope.application()
+        && let Some(node) = state.swarm.active().await
+    {
+        node.bulk().ensure_unpublished_copies(&scope.tables, application.owner()).await;
+    }
+
     let mut entries = registry_entries(request.headers())?;
     for login in skep_manager_core::access::registry_logins::of_owner(&scope.tables, owner) {
         let password = Some(String::from_utf8_lossy(login.password.expose()).into_owned());

@@ -102,6 +102,22 @@ impl BulkEndpoint {
         }
     }
 
+    /// Like [`ensure_copy`](Self::ensure_copy), but only for the images of an owner's services that are in no registry.
+    pub async fn ensure_unpublished_copies(&self, tables: &Tables, owner: skep_model::Owner) {
+        for (image, services) in service_images(tables) {
+            let is_used = (tables.services.find(skep_raft_store::Key::Owner(owner)))
+                .any(|service| service.spec.task_template.container.image == image);
+            if !is_used || self.engine.images().get(image).is_ok() {
+                continue;
+            }
+            let sources = sources_of_services(tables, self.tls.peer().node(), image, services);
+            let peers = self.own_image_peers(sources, image);
+            if is_unpublished(&peers, image).await == Some(true) {
+                self.copy_image(image, &peers).await;
+            }
+        }
+    }
+
     /// Fetches an image from `peers`. Returns whether this succeeded.
     async fn copy_image(&self, image: &str, peers: &[Arc<dyn ImagePeer>]) -> bool {
         match self
