@@ -358,7 +358,11 @@ fn print_table(repositories: &[Repository], format: OutputArg) -> anyhow::Result
 
 /// Prints the main branch of each repository, for `skep status`.
 pub(super) async fn print_summary(client: &Client, application: Option<&str>) -> anyhow::Result<()> {
-    let mut repositories: Vec<Repository> = client.find(GIT_PATH).await?.unwrap_or_default();
+    let mut repositories: Vec<Repository> = match client.find(GIT_PATH).await {
+        // A deployer of previews sees no repositories.
+        Err(error) if crate::client::is_forbidden(&error) => Vec::new(),
+        found => found?.unwrap_or_default(),
+    };
     repositories.retain(|repository| application.is_none_or(|name| repository.application == name));
     if repositories.is_empty() {
         return Ok(());

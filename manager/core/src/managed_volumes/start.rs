@@ -334,7 +334,8 @@ fn prepare_restore(tables: &Tables, volumes: &[RestoredVolume], wanted: Option<N
                 // The services may still run there, and could not start anywhere else.
                 (None, Some(home)) if !group.users.is_empty() => {
                     return Err(unavailable(format!(
-                        "node {} is down, and no other node suits the services: wait for it, or choose a node with --on",
+                        "node {} is down, and no other node suits the services: wait for it, give another node the labels \
+                         that they need, or choose a node with --on",
                         home.display_name()
                     )));
                 }

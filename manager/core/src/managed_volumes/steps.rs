@@ -561,6 +561,9 @@ impl Step<'_, '_> {
     fn await_health(&mut self) -> Result<(), ControlError> {
         let tables = self.tables;
         let operation = self.operation.clone();
+        if operation.node.is_some_and(|node| tables.nodes.get(node).is_none()) {
+            return Err(ControlError::invalid("its node was removed before the services worked there: see 'skep why'"));
+        }
         // Without an old copy, there is nothing to return to.
         if operation.parts.iter().all(|part| old_node(tables, part).is_none()) {
             return self.succeed();

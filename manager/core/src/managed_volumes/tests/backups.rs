@@ -111,6 +111,21 @@ fn restore_under_a_new_name_leaves_the_volume_alone() {
 }
 
 #[test]
+fn restore_fails_if_its_node_is_removed_before_the_service_works() {
+    let mut lab = with_backups();
+    let phases = |lab: &Lab| {
+        let all = lab.world.tables.volume_operations.iter();
+        let restores = all.filter(|it| matches!(it.request, skep_model::volume_operation::Request::Restore { .. }));
+        Vec::from_iter(restores.map(|operation| format!("{:?}", operation.phase)))
+    };
+    lab.restore("").unwrap();
+    assert_eq!(phases(&lab), ["Starting"]);
+
+    lab.remove_node(2, true).unwrap();
+    assert_eq!(phases(&lab), ["Failed"]);
+}
+
+#[test]
 fn original_data_stays_within_reach_after_several_failed_restores() {
     let mut lab = with_backups();
     lab.pass(60);
