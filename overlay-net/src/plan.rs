@@ -524,7 +524,7 @@ fn add_vip(
     let Some(network) = input.network(joined.network) else { return };
     let family = rules.family;
     let Some(vip) = joined.vip.and_then(|vip| address_in(family, network, vip)) else { return };
-    // Without backends, this entry alone makes the rules refuse connections at once.
+    // If the VIP has no backends, this entry makes the rules reject connections immediately.
     rules.insert("vips", [vip.into()]);
 
     let hosts = backends.get(&(service.id, joined.network)).into_iter().flatten();

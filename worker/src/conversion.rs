@@ -74,7 +74,7 @@ pub(crate) fn container_config(
     let container = container.expanded(&TemplateContext::new(task, node)).map_err(|error| error.to_string())?;
     let mut config = convert_container_spec(container, volumes, image)?;
 
-    // Add what the leader has chosen for this task to what its spec says.
+    // Add the values that the leader has assigned to this task, such as generic resources and its host name.
     config.env.extend(skep_model::generic_resource::variables(&task.assigned));
     if let Some(host_name) = &task.host_name {
         config.hostname.clone_from(host_name);

@@ -62,7 +62,7 @@ fn shares_port(old: &ContainerConfig, new: &ContainerConfig) -> bool {
     if uses_host_network && is_same_service(old, new) {
         return true;
     }
-    // Port 0 stands for any free port, so it never conflicts.
+    // Port 0 requests any free port, so it never conflicts.
     let mut fixed = old.ports.iter().filter(|old| old.host_port != 0);
     fixed.any(|old| new.ports.iter().any(|new| new.protocol == old.protocol && new.host_port == old.host_port))
 }

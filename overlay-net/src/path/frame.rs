@@ -129,7 +129,7 @@ fn segment_tcp(header: VnetHeader, packet: &[u8], scratch: &mut [u8], mut emit: 
     for (index, chunk) in payload.chunks(chunk_len).enumerate() {
         let mut flags = original_flags;
         if index > 0 {
-            // The sender has reduced its congestion window once, so only the first segment says so.
+            // The sender has reduced its congestion window once, so only the first segment keeps CWR.
             flags &= !tcp::CWR;
         }
         if index + 1 < count {

@@ -87,8 +87,8 @@ impl TapQueue {
             return;
         }
 
-        // The kernel's route has chosen the destination MAC address, which stands for a peer. A container must not be
-        // able to send what the peer would take for this node's ping.
+        // The destination MAC address identifies the peer that the kernel's route has chosen. Drop packets that look
+        // like control messages, so that a container cannot forge this node's pings.
         let Some(to) = peer_of_mac(&ethernet_header[ethernet::DESTINATION]) else { return };
         let peers = self.tunnels.peers();
         let peer = if ControlMessage::matches(packet) { None } else { peers.route(to, packet) };

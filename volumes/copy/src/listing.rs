@@ -144,7 +144,7 @@ impl Import<'_, '_> {
         self.input.next()
     }
 
-    /// Records the first path at which the receiver does not have what the tracker expected.
+    /// Records the first path at which the receiver's copy differs from the tracker's record.
     fn report_difference(&self, path: &[u8]) {
         // In an unknown copy, differences are normal.
         if self.is_known {

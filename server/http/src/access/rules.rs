@@ -34,7 +34,7 @@ pub enum LimitedRole {
     Deployer,
 }
 
-/// The clients that may use a route apart from admins, and what they get.
+/// The roles other than admin that may use a route, their further condition, and the redaction of the response.
 #[derive(Clone, Copy, Debug)]
 pub struct Permission {
     pub roles: &'static [LimitedRole],

@@ -162,7 +162,7 @@ fn waiting_tasks_in_order<'a>(cluster: &ClusterSnapshot<'_>, changes: &'a [TaskC
     tasks
 }
 
-/// Finds the reasons for which a task must wait, whatever the nodes have to offer.
+/// Finds the reasons why a task cannot start on any node, such as an unmet dependency.
 #[derive(Default)]
 struct Blockers {
     /// A cache, because checking the dependencies of a service reads all its tasks.
