@@ -12,7 +12,7 @@ use std::path::PathBuf;
 
 use skep_host_net::EGRESS_PREFIX;
 use skep_host_net::allowed_clients;
-use skep_host_net::nftables::{DnatTarget, Family, Table, Value};
+use skep_host_net::nftables::{Chain, DnatTarget, Family, Table, Value};
 use skep_model::overlay::{
     NetworkObject, NetworkObjectKey, OverlayAttachment, OverlayNetwork, OverlayService, OverlayTask, Peer,
     ServiceNetwork, best_ranked, cut_off,
@@ -29,7 +29,7 @@ use crate::kernel::vxlan::{self, VxlanPeer, VxlanState};
 use crate::map_changes::replace;
 use crate::path::message::{DataPathState, PeerConfig, PeerIndex};
 use crate::path::peers::mac;
-use crate::rules::{DualStackTables, distribute, host_table, overlay_table, protocol, subnet};
+use crate::rules::{DualStackTables, host_table, overlay_table, protocol, subnet};
 
 /// A container on this node that is attached to overlay networks.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -533,7 +533,7 @@ fn add_vip(
     if !targets.is_empty() {
         let name = format!("vip-{vip}").replace(['.', ':'], "-");
         rules.map("vip_chains", [vip.into()], Value::Goto(name.clone()));
-        rules.chains.insert(name, distribute(None, targets));
+        rules.chains.insert(name, Chain::round_robin(None, targets));
     }
 }
 
@@ -547,7 +547,7 @@ fn add_own_vip(input: &DataPlaneInputs<'_>, rules: &mut Table, task: &OverlayTas
     let (Some(address), Some(vip)) = (own, vip) else { return };
     let name = format!("own-{address}").replace(['.', ':'], "-");
     rules.map("local_vip_chains", [address.into(), vip.into()], Value::Goto(name.clone()));
-    rules.chains.insert(name, distribute(None, vec![DnatTarget { address, port: None }]));
+    rules.chains.insert(name, Chain::round_robin(None, vec![DnatTarget { address, port: None }]));
 }
 
 /// Returns the configuration of the VXLAN device, and which remote addresses of unencrypted networks use it.
@@ -728,5 +728,5 @@ fn add_container_ports(rules: &mut Table, address: IpAddr, ports: &[HostPublishe
 fn publish(rules: &mut Table, prefix: &str, kind: Protocol, port: u16, targets: Vec<DnatTarget>) {
     let name = format!("{prefix}-{}-{port}", kind.as_str());
     rules.map("published", [protocol(kind), Value::Port(port)], Value::Goto(name.clone()));
-    rules.chains.insert(name, distribute(Some(kind), targets));
+    rules.chains.insert(name, Chain::round_robin(Some(kind.number()), targets));
 }

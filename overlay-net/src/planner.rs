@@ -217,7 +217,7 @@ fn visit_resources<'a>(input: &'a DataPlaneInputs<'_>, mut visit: impl FnMut(&Pa
 mod tests {
     use proptest::collection::{btree_map, vec};
     use proptest::prelude::*;
-    use skep_host_net::nftables::DnatTarget;
+    use skep_host_net::nftables::{Chain, DnatTarget, TCP};
     use skep_model::overlay::{
         LastResort, OverlayAttachment, OverlayNetwork, OverlayService, OverlayTask, Peer, ServiceNetwork,
     };
@@ -230,7 +230,6 @@ mod tests {
     use crate::kernel::links::NetworkAddress;
     use crate::path::message::DnsZoneKey;
     use crate::plan::HostPublishedPort;
-    use crate::rules::distribute;
 
     // The cluster in these tests has the networks 0 to 2 and the services 0 and 1. Task N of a service runs on node N.
 
@@ -376,7 +375,7 @@ mod tests {
         old.own_targets.insert(Frontend::Port(Protocol::Tcp, 8080), Target { port: 70, ..Target::default() });
         let rules = plan(&input(&objects, &BTreeMap::new(), &BTreeMap::new(), &[])).overlay_rules.v4;
         let target = |number, port| DnatTarget { address: address(0, 0, number).into(), port: Some(port) };
-        assert_eq!(rules.chains["port-tcp-8080"], distribute(Some(Protocol::Tcp), vec![target(0, 80), target(1, 70)]));
+        assert_eq!(rules.chains["port-tcp-8080"], Chain::round_robin(Some(TCP), vec![target(0, 80), target(1, 70)]));
     }
 
     fn application(id: u128) -> Owner {

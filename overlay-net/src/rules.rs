@@ -17,7 +17,7 @@ use skep_host_net::nftables::Expression::{
 };
 use skep_host_net::nftables::Field::{Destination, DestinationPort, InputDevice, OutputDevice, Source, SourceMac};
 use skep_host_net::nftables::{
-    Chain, DnatTarget, Expression, Family, Field, Hook, HookPoint, MapKind, Rule, Table, UDP, Value, delete_table,
+    DnatTarget, Expression, Family, Field, Hook, HookPoint, MapKind, Rule, Table, UDP, Value, delete_table,
 };
 use skep_host_net::{allowed_clients, has_ipv6, metadata};
 use skep_model::IpSubnet;
@@ -116,7 +116,7 @@ impl DualStackTables {
                 };
                 if let Some(Value::Goto(name)) = value
                     && let Some(chain) = table.chains.get(name)
-                    && let Some(Expression::DestinationNat(targets)) = chain.rules.iter().flatten().last()
+                    && let Some(Expression::DestinationNat(targets)) = chain.rules.first().and_then(|rule| rule.last())
                 {
                     forwards.insert(table.family, Some(address), port, targets.clone());
                 }
@@ -158,14 +158,6 @@ pub(crate) fn subnet(subnet: IpSubnet) -> Value {
 
 pub(crate) fn protocol(protocol: Protocol) -> Value {
     Value::Protocol(protocol.number())
-}
-
-/// Returns an nftables chain that load-balances connections across `targets` with DNAT. The chain
-/// matches only the given protocol (for a published port), or any protocol if `None` (for a VIP).
-pub(crate) fn distribute(port: Option<Protocol>, targets: Vec<DnatTarget>) -> Chain {
-    let matched = port.map(|port| Is(Field::Protocol, protocol(port)));
-    let rule = matched.into_iter().chain([Expression::DestinationNat(targets)]).collect();
-    Chain { hook: None, rules: vec![rule] }
 }
 
 /// Returns the table of the overlay's network namespace with its sets and maps, but without rules.

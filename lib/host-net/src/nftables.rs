@@ -148,6 +148,22 @@ pub struct Chain {
     pub rules: Vec<Rule>,
 }
 
+impl Chain {
+    /// Returns a chain that sends new connections to each of `targets` in turn, which must not be empty. With a
+    /// `protocol`, it only matches that one. The kernel needs a protocol if the targets have ports.
+    #[must_use]
+    pub fn round_robin(protocol: Option<u8>, targets: Vec<DnatTarget>) -> Self {
+        let rule = |targets| {
+            let matched = protocol.map(|protocol| Expression::Is(Field::Protocol, Value::Protocol(protocol)));
+            matched.into_iter().chain([Expression::DestinationNat(targets)]).collect()
+        };
+        // While the kernel replaces a chain, a packet can still meet the old rule after its map of targets has been
+        // emptied. A second rule with one target needs no map, and takes that packet.
+        let fallback = (targets.len() > 1).then(|| rule(vec![targets[0]]));
+        Self { hook: None, rules: std::iter::once(rule(targets)).chain(fallback).collect() }
+    }
+}
+
 /// A table with all of its content.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Table {

@@ -1,10 +1,11 @@
-//! Compares our encoding of nftables rules with that of `nft`. Needs root and `nft`.
+//! Compares our encoding of nftables rules with that of `nft`, and changes rules under traffic. Needs root and `nft`.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream};
 use std::process::Command;
+use std::time::Duration;
 
 use skep_host_net::nfnetlink::{Batch, PacketFilter, commit};
 use skep_host_net::nftables::{
@@ -211,4 +212,51 @@ fn sorted(list: &str) -> Vec<String> {
     let mut lines: Vec<_> = list.lines().map(str::to_owned).collect();
     lines.sort();
     lines
+}
+
+/// Returns a table that distributes the host's TCP connections to port 80 among `ports` of the loopback address.
+fn load_balancer(ports: &[u16]) -> Table {
+    let mut table = Table::new(Family::V4, "skep_test");
+    let target = |&port| DnatTarget { address: Ipv4Addr::LOCALHOST.into(), port: Some(port) };
+    table.chains.insert("backends".into(), Chain::round_robin(Some(TCP), ports.iter().map(target).collect()));
+    let rule = vec![Expression::Is(Field::DestinationPort, Value::Port(80)), Expression::Jump("backends")];
+    table.hook("balancing", Hook::nat(HookPoint::Output, -100), vec![rule]);
+    table
+}
+
+/// Connects to port 80, and resets the connection, so that it does not keep its port.
+fn connect_once() -> std::io::Result<()> {
+    let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, 80))?;
+    socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO))
+}
+
+#[test]
+fn no_connection_is_refused_while_the_targets_change() {
+    const CHANGES: usize = 5000;
+    in_namespace(|| {
+        assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
+        let listeners = [8001, 8002, 8003].map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).unwrap());
+        listeners.iter().for_each(|listener| listener.set_nonblocking(true).unwrap());
+        let tables = [load_balancer(&[8001, 8002]), load_balancer(&[8002, 8003])];
+        replace(&tables[0]);
+        connect_once().unwrap();
+
+        let changes = std::thread::spawn(move || {
+            let filter = PacketFilter::open().unwrap();
+            for change in 0..CHANGES {
+                let mut batch = Batch::default();
+                tables[(change + 1) % 2].update(&tables[change % 2], &mut batch);
+                filter.commit(batch).unwrap();
+            }
+        });
+        let mut errors = Vec::new();
+        let mut connections = 0;
+        while !changes.is_finished() {
+            errors.extend(connect_once().err());
+            connections += 1;
+            listeners.iter().for_each(|listener| drop(listener.accept()));
+        }
+        changes.join().unwrap();
+        assert!(errors.is_empty(), "{} of {connections} connections failed: {}", errors.len(), errors[0]);
+    });
 }

@@ -112,7 +112,8 @@ pub enum Expression {
     SourceNat(IpAddr),
     /// Looks up the source address in the named map, and translates it to the result.
     SourceNatByMap(&'static str),
-    /// Distributes connections to the targets, in round-robin order.
+    /// Distributes connections to the targets, in round-robin order. If the targets can change, use
+    /// [`Chain::round_robin`](super::Chain::round_robin).
     DestinationNat(Vec<DnatTarget>),
 }
 
