@@ -344,6 +344,14 @@ impl Client {
         }
     }
 
+    /// Returns a list, which is empty if the caller may not see it. A deployer of previews sees no volumes, for example.
+    pub(crate) async fn list_if_allowed<T: DeserializeOwned + Default>(&self, path: &str) -> anyhow::Result<T> {
+        match self.find(path).await {
+            Err(error) if is_forbidden(&error) => Ok(T::default()),
+            found => Ok(found?.unwrap_or_default()),
+        }
+    }
+
     /// Returns whether an object exists.
     pub(crate) async fn exists(&self, path: &str) -> anyhow::Result<bool> {
         Ok(self.find::<IgnoredAny>(path).await?.is_some())

@@ -39,11 +39,11 @@ pub(crate) async fn result(
     Ok(None)
 }
 
-/// Prints the ID of the running operation of a kind that only runs once at a time. Docker's API, which starts it, returns none.
-pub(crate) async fn print_running(client: &Client, kind: OperationKind) -> anyhow::Result<()> {
-    let all: Vec<Operation> = client.get(OPERATIONS_PATH).await?;
-    let running = all.iter().find(|operation| operation.kind == kind && !operation.state.has_ended());
-    running.map_or(Ok(()), |operation| print_line(&operation.id))
+/// Returns the unfinished operations of one kind. This is for those that Docker's API starts, which returns no ID.
+pub(crate) async fn running(client: &Client, kind: OperationKind) -> anyhow::Result<Vec<Operation>> {
+    let mut all: Vec<Operation> = client.get(OPERATIONS_PATH).await?;
+    all.retain(|operation| operation.kind == kind && !operation.state.has_ended());
+    Ok(all)
 }
 
 /// Fails unless an operation that has ended has succeeded.

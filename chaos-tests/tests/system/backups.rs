@@ -116,7 +116,8 @@ fn restore_next_to_a_living_cluster_is_a_drill_and_two_histories_need_a_choice()
     // The user makes a mistake: the drill takes over, while the first cluster goes on.
     write(first, "real");
     first.ok(&["backup", "now"]);
-    assert!(drill.fails(&["recover", "--take-over"]).contains("whose data is not here"));
+    let refusal = drill.fails(&["recover", "--take-over"]);
+    assert!(refusal.contains("whose data is not here") && refusal.contains("cluster still runs"), "{refusal}");
     drill.ok(&["recover", "--take-over", "--yes"]);
     drill.ok(&["backup", "now"]);
     assert!(status(drill).contains("another cluster writes"), "{}", status(drill));

@@ -60,4 +60,9 @@ fn init_installs_a_server_and_creates_a_context() {
     shell.ok(r#"sed -i 's/}$/,"log-opts":{"max-size":"ten"}}/' /etc/skep/daemon.json"#);
     shell.fails("echo >>skep; ./skep setup", "nothing was changed");
     assert_eq!(server.daemon_pid(), daemon);
+
+    // The installed binary may be the only one that can read older data.
+    fs::write(server.data().join("format"), "1").unwrap();
+    shell.fails("./skep setup --force", "from a development build");
+    shell.fails("cmp skep /usr/local/bin/skep", "EOF");
 }

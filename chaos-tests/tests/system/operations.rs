@@ -25,7 +25,7 @@ fn restore_waits_for_a_deployment_and_the_next_one_migrates_again() {
     shop.write("compose.yaml", SHOP);
     shop.ok("export WAIT=0; V=1 skep up; skep backup init $PWD/../backups; skep backup now; V=2 skep up");
 
-    shop.ok("V=3 WAIT=999 skep up -d | grep -o 'operation watch [0-9a-z]*' | cut -d ' ' -f 3 | grep . >deployment");
+    shop.ok("V=3 WAIT=999 skep up -d | tail -n 1 >deployment");
     shop.prints(
         "skep restore shop_data --from backup --yes --detach 2>&1 >restore",
         "shop has had release 2, release 3",
@@ -63,7 +63,7 @@ fn move_lets_a_migration_finish_and_a_drain_ends_with_its_tasks() {
     shop.ok("skep operation cancel $(cat move); skep rollback");
     shop.fails("V=3 WAIT=0 skep up", "of an earlier release still runs");
     shop.prints("skep status -p shop", "shop_db");
-    shop.fails("skep status -p shop_db", "shop_db");
+    shop.fails("skep status -p shop_db", "use 'skep why shop_db'");
     shop.prints("skep operation watch $(skep down --detach | tail -n 1)", "The removal of shop has succeeded.");
 
     shop.ok(
@@ -72,6 +72,23 @@ fn move_lets_a_migration_finish_and_a_drain_ends_with_its_tasks() {
     shop.awaits("skep --node n2 ps", "slow");
     shop.ok("skep operation watch $(skep node drain --detach n2)");
     shop.prints("skep --node n2 ps | grep -c slow || true", "0");
+}
+
+#[test]
+fn status_of_an_application_begins_with_the_cause() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    cluster.host(1).import_busybox();
+    let shop = Terminal::new(cluster.host(1), cluster.host(1).dir().join("shop"));
+    shop.write(
+        "compose.yaml",
+        "services:
+  api: {image: busybox, depends_on: [db]}
+  db: {image: busybox, deploy: {placement: {constraints: [node.labels.disk==ssd]}}}",
+    );
+    shop.ok("skep up -d");
+    shop.awaits("skep status -p shop", "no node satisfies");
+    shop.prints("skep status -p shop | grep -o -m 1 'service shop_[a-z]* runs 0'", "service shop_db runs 0");
 }
 
 #[test]

@@ -171,6 +171,7 @@ fn ci_deploys_a_preview_on_cleaned_data_and_staging_stays_apart() {
     let operations = shop.ok(&format!("{ci} operation ls --all"));
     assert!(operations.contains("deployment of shop-preview-fix-cart"), "{operations}");
     assert!(!operations.contains("shop-staging"), "{operations}");
+    shop.ok(&format!("{ci} status -p shop-preview-fix-cart; {ci} status -p shop-preview-fix-cart --format json"));
 
     shop.ok(&format!("{ci} preview up fix-cart --expires 15s"));
     shop.awaits("skep preview ls --format '{{.Name}}' | wc -l", "0");

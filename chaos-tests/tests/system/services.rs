@@ -185,6 +185,7 @@ fn tasks_have_the_limits_ports_and_privileges_of_their_service() {
     require_root!();
     let cluster = TestCluster::swarm(2, 1);
     let host = cluster.host(1);
+    let missing_source = host.dir().join("uploads");
     host.ok(&[
         "service",
         "create",
@@ -193,6 +194,8 @@ fn tasks_have_the_limits_ports_and_privileges_of_their_service() {
         "web",
         "--mode",
         "global",
+        "--mount",
+        &format!("type=bind,source={},target=/uploads,bind-create-src", missing_source.display()),
         "--publish",
         "mode=host,target=8000,published=8080",
         "--limit-memory",
@@ -217,6 +220,7 @@ fn tasks_have_the_limits_ports_and_privileges_of_their_service() {
         assert!(answer.contains(from.addr()), "{answer}");
     }
     assert!(host.ok(&["service", "ps", "web"]).contains("*:8080->8000/tcp"));
+    assert!(missing_source.is_dir());
     let (_, pid) = host.running().remove(0);
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or("").trim().to_owned();

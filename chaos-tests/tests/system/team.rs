@@ -219,7 +219,8 @@ fn team_shares_a_cluster_without_sharing_root() {
     ] {
         assert!([&viewer, &deployer].iter().all(|user| !user.ok(line).contains("hunter2")), "{line}");
     }
-    admin.ok("secret rotate -d blog_key key2");
+    let rotated = admin.ok("secret rotate -d blog_key key2");
+    assert!(admin.ok("operation ls --all").contains(&format!("{:.12}", rotated.lines().last().unwrap())), "{rotated}");
     assert!(viewer.ok("releases -p blog").lines().filter(|line| line.contains(" ops")).count() == 2);
     assert!(admin.ok("service inspect blog_web").contains("hunter2") && !deployer.ok("config ls").contains("blog"));
     for line in

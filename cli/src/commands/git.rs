@@ -154,7 +154,14 @@ fn path(application: &str, operation: &str) -> String {
     format!("{GIT_PATH}/{}{operation}", escape(application))
 }
 
-pub(super) async fn list(client: &Client) -> anyhow::Result<Vec<Repository>> {
+/// Returns the repositories that the caller may see: those of one application, or of all.
+pub(super) async fn visible(client: &Client, application: Option<&str>) -> anyhow::Result<Vec<Repository>> {
+    let mut repositories: Vec<Repository> = client.list_if_allowed(GIT_PATH).await?;
+    repositories.retain(|repository| application.is_none_or(|name| repository.application == name));
+    Ok(repositories)
+}
+
+async fn list(client: &Client) -> anyhow::Result<Vec<Repository>> {
     client.get(GIT_PATH).await
 }
 
@@ -358,12 +365,7 @@ fn print_table(repositories: &[Repository], format: OutputArg) -> anyhow::Result
 
 /// Prints the main branch of each repository, for `skep status`.
 pub(super) async fn print_summary(client: &Client, application: Option<&str>) -> anyhow::Result<()> {
-    let mut repositories: Vec<Repository> = match client.find(GIT_PATH).await {
-        // A deployer of previews sees no repositories.
-        Err(error) if crate::client::is_forbidden(&error) => Vec::new(),
-        found => found?.unwrap_or_default(),
-    };
-    repositories.retain(|repository| application.is_none_or(|name| repository.application == name));
+    let mut repositories = visible(client, application).await?;
     if repositories.is_empty() {
         return Ok(());
     }

@@ -12,13 +12,16 @@ use anyhow::Context as _;
 use serde::Serialize;
 use skep_api_types::managed_volume::StandbyNodeRequest;
 use skep_api_types::node::{Node, PublicAddressesRequest, TrustRequest};
+use skep_api_types::operation::Operation;
 use skep_api_types::system::Info;
+use skep_model::operation::OperationKind;
 use skep_model::{Availability, NodeRole, NodeSpec, escape};
 
 use super::service::{TaskListArgs, print_tasks};
 use super::values::{parse_enum, replace, to_map};
 use crate::client::Client;
-use crate::output::{FormatArg, ListArgs, capitalize, print_line, print_note, print_prose};
+use crate::operations;
+use crate::output::{FormatArg, ListArgs, capitalize, escape_controls, print_line, print_note, print_prose};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum NodeCommand {
@@ -269,6 +272,11 @@ async fn set_role(client: &Client, nodes: Vec<String>, role: NodeRole) -> anyhow
         print_line(&format!("Node {node} {done}."))?;
     }
     if role == NodeRole::Worker {
+        // A manager that has demoted itself no longer answers.
+        let demotions = operations::running(client, OperationKind::Demotion).await.unwrap_or_default();
+        for Operation { id, title, .. } in demotions {
+            print_note(escape_controls(&format!("To wait for the {title}, run 'skep operation watch {id:.12}'.")));
+        }
         print_note(FORMER_MANAGER_HINT);
     }
     Ok(())

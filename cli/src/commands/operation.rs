@@ -106,6 +106,10 @@ async fn cancel(client: &Client, id: &str) -> anyhow::Result<()> {
     let before = fetch(client, id).await?;
     client.post(&format!("{OPERATIONS_PATH}/{}/cancel", escape(id))).await?;
     let after = fetch(client, id).await?;
+    // The cluster only accepts an operation that has ended if its failure is still a problem.
+    if let [Operation { title, state: OperationState::Failed, .. }] = &before[..] {
+        return print_escaped(&format!("Dismissed the failure of the {title}."));
+    }
     for Operation { id, title, .. } in before.iter().filter(|operation| !operation.state.has_ended()) {
         print_escaped(&match after.iter().find(|operation| operation.id == *id && !operation.state.has_ended()) {
             Some(rest) => format!("The {title} ends after this step: {}.", rest.details),

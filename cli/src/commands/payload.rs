@@ -1,28 +1,27 @@
 //! `skep secret …` and `skep config …`, which have the same subcommands.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::Context as _;
 use serde::Serialize;
 use skep_api_types::CreatedObject;
-use skep_api_types::application::{Application, RotateRequest};
+use skep_api_types::application::{Application, RotateRequest, Rotation};
 use skep_api_types::payload::{Payload, PayloadSpec};
-use skep_api_types::service::Service;
 use skep_compose::host::FileReader as _;
 use skep_compose::scope::NAMESPACE_LABEL;
 use skep_model::SecretBytes;
 use skep_model::container::Driver;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::selection::ApplicationArg;
 use crate::client::{Client, escape};
 use crate::commands::values::to_map;
-use crate::converge::release::{self, RolloutArgs, WaitOutcome, application_path, origin};
-use crate::converge::{self, WaitArgs};
+use crate::converge::release::{self, RolloutArgs, application_path, origin};
 use crate::local_files::LocalFiles;
 use crate::names::current_application;
+use crate::operations;
 use crate::output::{CollectedErrors, FormatArg, ListArgs, ago, print_line, print_warning};
+use crate::watcher::DetachArg;
 
 #[derive(clap::Subcommand)]
 pub(crate) enum SecretCommand {
@@ -87,9 +86,8 @@ pub(crate) struct InspectArgs {
 pub(crate) struct RotateArgs {
     #[command(flatten)]
     application: ApplicationArg,
-    /// Do not wait until the services use the new value
-    #[arg(short, long)]
-    detach: bool,
+    #[command(flatten)]
+    wait: DetachArg,
     /// Name of the secret
     name: String,
     /// File with the new value, or - for standard input
@@ -132,7 +130,7 @@ fn read_content(file: &str) -> anyhow::Result<SecretBytes> {
     Ok(SecretBytes::new(bytes))
 }
 
-async fn rotate(client: &Client, RotateArgs { application, detach, name, file }: RotateArgs) -> anyhow::Result<()> {
+async fn rotate(client: &Client, RotateArgs { application, wait, name, file }: RotateArgs) -> anyhow::Result<()> {
     let mut interrupts = signal(SignalKind::interrupt())?;
     // The secrets of a Compose file have the application's prefix, and those of `secret create -p` do not.
     let (first, second) = match application.given()? {
@@ -145,7 +143,8 @@ async fn rotate(client: &Client, RotateArgs { application, detach, name, file }:
     };
     let name = &secret.spec.name;
     let request = RotateRequest { application: application.given()?, data: read_content(&file)?, origin: origin(None) };
-    let users: Vec<String> = client.post_json(&format!("/skep/v1/secrets/{}/rotate", secret.id), &request).await?;
+    let Rotation { services: users, operations } =
+        client.post_json(&format!("/skep/v1/secrets/{}/rotate", secret.id), &request).await?;
     let updated =
         if users.is_empty() { "No service uses it.".to_owned() } else { format!("Updating {}.", users.join(", ")) };
     print_line(&format!("Secret {name} has a new value. {updated}"))?;
@@ -154,25 +153,26 @@ async fn rotate(client: &Client, RotateArgs { application, detach, name, file }:
             "the Compose file of {application} sets this secret: update its source before you deploy again"
         ));
     }
-    let mut watched = BTreeSet::new();
-    for user in users.iter().filter(|_| !detach) {
-        let service: Service = client.get(&format!("/services/{user}")).await?;
-        let stack = service.spec.labels.get(NAMESPACE_LABEL).cloned().unwrap_or_else(|| user.clone());
-        match client.find::<Application>(&application_path(&stack)).await?.filter(|it| it.current > 0) {
-            Some(_) if !watched.insert(stack.clone()) => {}
-            Some(Application { releases, .. }) => {
-                let number = releases.last().map_or(0, |release| release.number);
-                if release::wait(client, &stack, number, &RolloutArgs::default(), &mut interrupts).await?
-                    == WaitOutcome::Detached
-                {
-                    return Ok(());
-                }
-            }
-            None if service.spec.mode.is_job() => {}
-            None => converge::wait(client, user, &WaitArgs::default()).await?,
+    for id in &operations {
+        if wait.detach {
+            print_line(id)?;
+        } else {
+            await_restart(client, id, &mut interrupts).await?;
         }
     }
     Ok(())
+}
+
+/// Waits for the release or the update with the operation `id`.
+async fn await_restart(client: &Client, id: &str, interrupts: &mut Signal) -> anyhow::Result<()> {
+    let operation = operations::fetch(client, id).await?.into_iter().find(|operation| operation.id == id);
+    if let Some(name) = operation.and_then(|operation| operation.application)
+        && let Some(Application { releases, .. }) = client.find(&application_path(&name)).await?
+        && let Some(release) = releases.iter().find(|release| release.operation == id)
+    {
+        return release::wait(client, &name, release.number, &RolloutArgs::default(), interrupts).await.map(drop);
+    }
+    operations::await_family(client, id).await?.iter().try_for_each(operations::require_success)
 }
 
 async fn create(client: &Client, kind: &str, args: CreateArgs) -> anyhow::Result<()> {

@@ -10,7 +10,7 @@ use skep_api_types::backup::{
 use skep_api_types::operation::Started;
 use skep_model::SecretBytes;
 
-use self::clusters::{DRILL_LIMITS, PurposeArgs};
+use self::clusters::{DRILL_LIMITS, PurposeArgs, TWO_CLUSTERS, describe_running};
 use crate::client::Client;
 use crate::commands::backup::repository::RepositoryArgs;
 use crate::commands::backup::{BACKUPS_PATH, maintain};
@@ -22,7 +22,7 @@ use crate::output::{escape_controls, format_time, print_line, print_note, print_
 use crate::watcher::DetachArg;
 
 #[derive(clap::Args)]
-#[command(arg_required_else_help = true)]
+#[command(arg_required_else_help = true, mut_arg("detach", |detach| detach.requires("target")))]
 #[command(group = clap::ArgGroup::new("goal").required(true).multiple(true).args(["target", "take_over", "backups_of"]))]
 pub(crate) struct RecoverArgs {
     /// Target of the backups, as in 'skep backup init'. The key comes from --key-file, SKEP_BACKUP_KEY, or a prompt
@@ -155,6 +155,10 @@ async fn take_over(client: &Client, is_confirmed: bool) -> anyhow::Result<()> {
              and 'skep restore --all --from backup' before this cluster makes backups of its own",
             format_time(last)
         )));
+    }
+    let running: Vec<String> = client.get(&format!("{BACKUPS_PATH}/original-managers")).await?;
+    if let Some(fact) = describe_running(&running) {
+        print_warning(format!("{fact} {TWO_CLUSTERS}"));
     }
     let consequence = "This cluster then makes backups, runs scheduled jobs, orders certificates and sends alerts. The \
                        original cluster must be gone for good, and what it has stored since the restore is not here.";

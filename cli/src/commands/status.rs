@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use skep_api_types::application::Application;
 use skep_api_types::managed_volume::{ManagedVolume, ManagedVolumeList};
 use skep_api_types::monitoring::{ClusterTotals, Explanation};
 use skep_api_types::node::Node;
@@ -68,8 +69,7 @@ impl Status {
         };
         let explanation = explanation(client, application).await?;
         let services = services(client, application).await?;
-        let mut repositories = super::git::list(client).await?;
-        repositories.retain(|repository| application.is_none_or(|name| repository.application == name));
+        let repositories = super::git::visible(client, application).await?;
         Ok(Self {
             explanation,
             nodes: client.get("/nodes").await?,
@@ -88,8 +88,9 @@ async fn explanation(client: &Client, application: Option<&str>) -> anyhow::Resu
 async fn services(client: &Client, application: Option<&str>) -> anyhow::Result<Vec<Service>> {
     let mut services: Vec<Service> = client.get("/services?status=true").await?;
     if let Some(name) = application {
-        // This fails for the name of a service or a node, which `explanation` would accept.
-        client.require_exists(&application_path(name)).await?;
+        // `explanation` has also accepted the name of a service or a node.
+        let application: Option<Application> = client.find(&application_path(name)).await?;
+        anyhow::ensure!(application.is_some(), "{name} is not an application: use 'skep why {name}'");
         services.retain(|service| service.spec.labels.get(NAMESPACE_LABEL).is_some_and(|owner| owner == name));
     }
     services.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));
@@ -98,7 +99,7 @@ async fn services(client: &Client, application: Option<&str>) -> anyhow::Result<
 
 /// Returns the volumes of these services, or all volumes.
 async fn volumes(client: &Client, users: Option<&[Service]>) -> anyhow::Result<Vec<ManagedVolume>> {
-    let ManagedVolumeList { mut volumes, .. } = client.find(VOLUMES_PATH).await?.unwrap_or_default();
+    let ManagedVolumeList { mut volumes, .. } = client.list_if_allowed(VOLUMES_PATH).await?;
     if let Some(users) = users {
         volumes.retain(|volume| users.iter().any(|service| volume.services.contains(&service.spec.name)));
     }

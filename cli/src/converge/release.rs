@@ -16,7 +16,7 @@ use super::display::{print_log, show_service};
 use crate::client::{Client, escape};
 use crate::operations;
 use crate::output::Filters;
-use crate::output::{Tone, escape_controls, print_prose};
+use crate::output::{Tone, escape_controls, print_line, print_note};
 use crate::watcher::{Display, Watcher};
 
 /// The way in which [`wait`] has ended, if the release did not fail.
@@ -47,9 +47,8 @@ pub(crate) async fn wait(
         let Some(release) = application.release(number) else { bail!(describe_absence(&application, number)) };
         let id = &release.operation;
         if args.detach {
-            print_prose(&format!(
-                "The cluster continues with release {number}. To wait for it, run 'skep operation watch {id:.12}'."
-            ))?;
+            print_note(format!("To wait for release {number}, run 'skep operation watch' with this ID:"));
+            print_line(id)?;
             return Ok(Some(WaitOutcome::Detached));
         }
 

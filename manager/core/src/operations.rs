@@ -29,7 +29,7 @@ pub(crate) use self::ids::{of_preview_removal as preview_removal_id, of_update a
 pub(crate) use self::listing::problems;
 pub use self::listing::{describe_progress, list, notes};
 pub(crate) use self::nodes::of_reboot;
-pub(crate) use self::volumes::of_volume_operation;
+pub(crate) use self::volumes::{is_stranded_restore, of_volume_operation};
 
 /// Returns the headers of all operations that have not ended, without their authors.
 #[must_use]

@@ -163,7 +163,7 @@ pub struct RollbackRequest {
     pub code_only: bool,
 }
 
-/// The request for `POST /skep/v1/secrets/{id}/rotate`. The response is a list of service names.
+/// The request for `POST /skep/v1/secrets/{id}/rotate`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
@@ -172,6 +172,17 @@ pub struct RotateRequest {
     pub application: Option<String>,
     pub data: SecretBytes,
     pub origin: Origin,
+}
+
+/// The response to a [`RotateRequest`].
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Rotation {
+    /// The names of the services that use the new value.
+    pub services: Vec<String>,
+    /// The IDs of the releases and the updates that restart them.
+    pub operations: Vec<String>,
 }
 
 /// The response to a deployment, a plan or a rollback, and the difference between two releases.

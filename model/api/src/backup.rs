@@ -285,8 +285,8 @@ pub struct BackedUpCluster {
     pub last_backup: Timestamp,
     /// The addresses of its managers.
     pub managers: Vec<String>,
-    /// Whether one of them has answered. If not, the cluster may still run behind a firewall.
-    pub is_running: bool,
+    /// Those of them that have answered. If none has, the cluster may still run behind a firewall.
+    pub running_managers: Vec<String>,
     pub applications: Vec<String>,
 }
 

@@ -48,6 +48,9 @@ pub struct BackupTarget {
     /// latest backup.
     pub other_clusters: BTreeMap<ClusterId, Timestamp>,
     pub checks: Checks,
+    /// The control addresses of the managers of the cluster from which this one was restored.
+    #[added]
+    pub original_managers: Vec<String>,
 }
 
 impl BackupTarget {
@@ -70,6 +73,7 @@ impl BackupTarget {
             ancestors: BTreeMap::new(),
             other_clusters: BTreeMap::new(),
             checks: Checks::default(),
+            original_managers: Vec::new(),
         }
     }
 }

@@ -110,7 +110,9 @@ function createChart(parent, [title, format, top, ...lines], marks, open) {
   const clock = (plot, times) => {
     const isLong = plot.scales.x.max - plot.scales.x.min > 2 * 86400;
     const style = isLong ? { month: "short", day: "numeric" } : { hour: "2-digit", minute: "2-digit", hourCycle: "h23" };
-    return times.map((time) => new Date(time * 1000).toLocaleString(undefined, style));
+    const labels = times.map((time) => new Date(time * 1000).toLocaleString(undefined, style));
+    // Several ticks may fall into the same minute or day.
+    return labels.map((label, index) => (label === labels[index - 1] ? "" : label));
   };
   const describe = ({ cursor, data }) => {
     const index = cursor.idx ?? data[1].findLastIndex((it) => it !== null);

@@ -32,7 +32,7 @@ use events::EventLog;
 pub use events::SwarmEvent;
 pub use init::InitRequest;
 pub use join::JoinRequest;
-pub use restore::{BackedUpCluster, RestoreRequest, RestoreSource, RestoreSummary};
+pub use restore::{BackedUpCluster, RestoreRequest, RestoreSource, RestoreSummary, running_managers};
 use skep_csi::Drivers;
 use skep_engine::Engine;
 use skep_manager::Manager;

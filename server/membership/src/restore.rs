@@ -20,8 +20,8 @@ use skep_model::backup::{Backup, History, Location, S3Location};
 use skep_model::work::{Place, WorkError, WorkOutput};
 use skep_model::{BackupTarget, NodeId, Object, SecretBytes, Timestamp, with_causes};
 
-pub use self::histories::BackedUpCluster;
 use self::histories::Survey;
+pub use self::histories::{BackedUpCluster, running_managers};
 use super::cluster_backup::{BackedUpImage, ClusterState, STATE_FILE, Unsealed};
 use super::{InitRequest, Swarm, SwarmError, failed};
 
@@ -136,6 +136,7 @@ impl Swarm {
             is_drill,
             other_clusters: inherited.others(&reader.listing),
             ancestors: inherited.ancestors,
+            original_managers: clusters[chosen].managers.clone(),
             ..BackupTarget::new(location, key, reader.master_key.clone(), now)
         };
         let (objects, report) = Recovery { objects, listing, target, batch: rand::random(), now }.plan(&cluster.first);

@@ -49,8 +49,8 @@ pub async fn explanation(state: &DaemonState, query: ProblemQuery) -> Result<Exp
     let tables = manager.read().await?;
     let reachable = manager.reachable().await;
     let mut explanation = compute(|| select(&tables, problems::find(&tables, &reachable, now()), &query))?;
+    compute(|| problems::sort(&tables, &mut explanation.problems));
     if query.subject.is_empty() {
-        compute(|| problems::sort(&tables, &mut explanation.problems));
         explanation.notes.extend(problems::single_point_of_failure(&tables, &reachable));
         explanation.notes.extend(skep_manager_core::managed_volumes::backup_note(&tables));
         explanation.notes.extend(skep_manager_core::operations::notes(&tables, now()));
@@ -145,11 +145,8 @@ fn select(tables: &Tables, all: Vec<Problem>, query: &ProblemQuery) -> Result<Ex
             ..Explanation::default()
         });
     }
-    let has_repository = |application: &skep_model::Application| git::source_of(tables, application.id).is_some();
     // A Compose file often has a service with the name of the application.
-    let application = tables.applications.by_name(name).filter(|it| {
-        it.current > 0 || services_of(tables, it).next().is_some() || has_repository(it) || it.preview().is_some()
-    });
+    let application = tables.applications.by_name(name).filter(|application| is_in_use(tables, application));
     if let Some(service) = names::find(tables, &query.application, name).filter(|_| application.is_none()) {
         let problems = of_service(tables, &all, service);
         return Ok(Explanation {
@@ -166,8 +163,7 @@ fn select(tables: &Tables, all: Vec<Problem>, query: &ProblemQuery) -> Result<Ex
     } else if let Some(application) = application {
         return Ok(explain_application(tables, &all, application));
     } else if let Ok(node) = skep_http::lookup::find_node(tables, &query.subject) {
-        let problems = all.into_iter().filter(|problem| problem.node == node.display_name()).collect();
-        return Ok(Explanation { summary: describe_node(tables, node), problems, ..Explanation::default() });
+        return Ok(explain_node(tables, all, node));
     }
     let services = || tables.services.iter().filter(|service| !service.removed);
     let matching: Vec<_> = services().filter(|service| names::short_name(tables, service) == Some(name)).collect();
@@ -181,6 +177,25 @@ fn select(tables: &Tables, all: Vec<Problem>, query: &ProblemQuery) -> Result<Ex
         Some(first) => format!("several services have the name {name}: use a full name, such as {}", first.spec.name),
         None => format!("no service, application or node has the name {name}{}", suggest(name, known)),
     }))
+}
+
+/// Returns whether an application is more than a record of its former volumes.
+fn is_in_use(tables: &Tables, application: &skep_model::Application) -> bool {
+    application.current > 0
+        || application.removal.is_some()
+        || application.preview().is_some()
+        || services_of(tables, application).next().is_some()
+        || git::source_of(tables, application.id).is_some()
+}
+
+fn explain_node(tables: &Tables, mut problems: Vec<Problem>, node: &Node) -> Explanation {
+    problems.retain(|problem| problem.node == node.display_name());
+    // The problems of services refer to this very explanation.
+    let own_command = format!("skep why {}", node.display_name());
+    for problem in &mut problems {
+        problem.remedy.steps.retain(|step| !step.commands.contains(&own_command));
+    }
+    Explanation { summary: describe_node(tables, node), problems, ..Explanation::default() }
 }
 
 /// Returns a text such as "1 node" or "3 nodes".
@@ -235,7 +250,7 @@ pub fn of_application(tables: &Tables, all: &[Problem], application: &skep_model
         }));
         problems.extend(services_of(tables, application).flat_map(|it| problems::of_service(tables, it, now())));
     }
-    problems.sort_by_cached_key(|problem| problems::effect(tables, problem));
+    problems::sort(tables, &mut problems);
     problems
 }
 
@@ -250,8 +265,9 @@ fn explain_application(tables: &Tables, all: &[Problem], application: &skep_mode
         if let Some((number, ReleaseState::Failed(failure))) = newest.map(|release| (release.number, &release.state))
             && problems.iter().all(|problem| problem.key.kind != ProblemKind::Rollback(number))
         {
-            let plain =
-                || Problem::new(&failure.cause).with_remedy(Remedy::run("Fix the cause, and deploy again", "skep up"));
+            let plain = || {
+                Problem::new(&failure.cause).with_remedy(Remedy::run("When it is ready, deploy it again", "skep up"))
+            };
             let then = failure.problem.as_deref().cloned().unwrap_or_else(plain);
             problems.push(Problem {
                 title: format!("release {number} was rolled back"),

@@ -14,7 +14,7 @@ use skep_manager_core::control::Command;
 use skep_manager_core::managed_volumes::{
     RestoreScope, TargetCommand, VolumeCommand, restore_warnings, restored_backups, target,
 };
-use skep_membership::{InitRequest, RestoreRequest, RestoreSource, RestoreSummary};
+use skep_membership::{BackedUpCluster, InitRequest, RestoreRequest, RestoreSource, RestoreSummary};
 use skep_model::backup::{Location, S3Location};
 use skep_raft_store::Tables;
 
@@ -129,6 +129,13 @@ pub(super) async fn refresh(state: State, caller: Caller) -> Result<Json<Started
     execute(&state, &caller, TargetCommand::Refresh).await
 }
 
+pub(super) async fn original_managers(state: State) -> Result<Json<Vec<String>>, ApiError> {
+    let tables = state.swarm.manager().await?.read().await?;
+    let Some(target) = target(&tables) else { return Ok(Json(Vec::new())) };
+    let ancestors = Vec::from_iter(target.ancestors.keys().copied());
+    Ok(Json(skep_membership::running_managers(&target.original_managers, &ancestors).await))
+}
+
 pub(super) async fn take_over(state: State, caller: Caller) -> Result<(), ApiError> {
     execute(&state, &caller, TargetCommand::TakeOver).await.map(drop)
 }
@@ -207,16 +214,16 @@ fn read_source(repository: &Repository) -> Result<RestoreSource, ApiError> {
 pub(super) async fn clusters(state: State, body: JsonBody) -> Result<Json<Vec<api::BackedUpCluster>>, ApiError> {
     let repository: Repository = parse(&body)?;
     let found = state.swarm.backed_up_clusters(&read_source(&repository)?, &repository.key).await?;
-    let running = futures::future::join_all(found.iter().map(|it| it.is_running()).collect::<Vec<_>>()).await;
+    let running = futures::future::join_all(Vec::from_iter(found.iter().map(BackedUpCluster::running_managers))).await;
     let mut clusters = Vec::new();
-    for (cluster, is_running) in found.into_iter().zip(running) {
+    for (cluster, running_managers) in found.into_iter().zip(running) {
         clusters.push(api::BackedUpCluster {
             id: cluster.id(),
             ancestors: cluster.history.ancestors.keys().map(ToString::to_string).collect(),
             is_replaced: cluster.is_replaced,
             last_backup: cluster.last_backup,
             managers: cluster.managers,
-            is_running,
+            running_managers,
             applications: cluster.applications,
         });
     }

@@ -103,6 +103,8 @@ routes! {
         [body: api::backup::Repository, returns: Vec<api::backup::BackedUpCluster>];
     /// Returns the key that decrypts all backups.
     get "/backups/key" (ADMIN) => backups::key [returns: api::backup::BackupKey];
+    /// Returns the addresses at which managers of the cluster from which this one was restored still answer.
+    get "/backups/original-managers" (ADMIN) => backups::original_managers [returns: Vec<String>];
     /// Starts to delete expired backups, and the data that no backup needs.
     post "/backups/prune" (ADMIN) => backups::prune [returns: api::operation::Started];
     /// Starts to delete backups that cannot be restored.
@@ -332,9 +334,9 @@ routes! {
     get "/routes/settings" (ADMIN) => routes::settings [returns: api::route::RouteSettingsBody];
     /// Replaces the cluster's settings for routes.
     put "/routes/settings" (ADMIN) => routes::update_settings [body: api::route::RouteSettingsBody];
-    /// Creates the next version of a secret, and returns the names of the services that use it.
+    /// Creates the next version of a secret, and starts to update the services that use it.
     post "/secrets/{id}/rotate" (DEPLOYER.when(Condition::Command)) => payloads::rotate_secret
-        [body: api::application::RotateRequest, returns: Vec<String>];
+        [body: api::application::RotateRequest, returns: api::application::Rotation];
     /// Creates a one-off container, which is removed when the client disconnects.
     post "/services/{id}/run" (DEPLOYER.when(Condition::Command)) => services::one_off::create
         [body: skep_model::one_off::OneOffSpec, streams: api::commands::OneOffStatus];

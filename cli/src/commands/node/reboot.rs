@@ -12,6 +12,7 @@ use skep_model::units::Nanos;
 use crate::client::Client;
 use crate::commands::values::duration;
 use crate::confirmation::confirm;
+use crate::operations;
 use crate::output::problems::wrapped;
 use crate::output::{OutputArg, Tone, escape_controls, print_line, print_prose, print_warning};
 use crate::watcher::{DetachArg, Watcher};
@@ -141,7 +142,13 @@ pub(crate) async fn watch(client: &Client, batch: &str) -> anyhow::Result<()> {
         Some(failed) => {
             bail!(escape_controls(&format!("the {noun} of {} has failed: {}{rest}", failed.node, failed.message)))
         }
-        None if !skipped.is_empty() => bail!(escape_controls(&format!("the {noun} was cancelled{rest}"))),
-        None => Ok(()),
+        None if skipped.is_empty() => Ok(()),
+        // A node whose failure was dismissed also counts as skipped. The operation knows the difference.
+        None => {
+            let ended = operations::result(client, batch, None).await?;
+            let error = ended.and_then(|operation| operations::require_success(&operation).err());
+            let cause = error.map_or_else(|| format!("the {noun} was cancelled"), |error| error.to_string());
+            bail!("{cause}{}", escape_controls(&rest))
+        }
     }
 }

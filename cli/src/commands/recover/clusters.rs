@@ -11,6 +11,8 @@ use crate::output::{escape_controls, format_time, print_note};
 /// The limits of a drill, as the end of a sentence.
 pub(crate) const DRILL_LIMITS: &str =
     "makes no backups, runs no scheduled jobs, orders no certificates and sends no alerts";
+/// The consequence of taking over from a cluster that still runs.
+pub(super) const TWO_CLUSTERS: &str = "Both clusters would run the scheduled jobs, and write backups.";
 
 /// The options that say what the restored cluster is for.
 #[derive(clap::Args)]
@@ -54,13 +56,11 @@ impl PurposeArgs {
     /// Returns whether the new cluster replaces `original`. A manager that does not answer may still run, so only the
     /// user can know.
     pub(crate) fn takes_over(&self, original: &BackedUpCluster, is_confirmed: bool) -> anyhow::Result<bool> {
-        let managers = escape_controls(&original.managers.join(", "));
-        if original.is_running {
-            let fact = format!("The original cluster still runs ({managers}).");
+        if let Some(fact) = describe_running(&original.running_managers) {
             match self.take_over {
                 true => {
                     print_note(&fact);
-                    confirm(is_confirmed, "Both clusters would run the scheduled jobs, and write backups.")?;
+                    confirm(is_confirmed, TWO_CLUSTERS)?;
                 }
                 false => print_note(format!("{fact} This restore is a drill.")),
             }
@@ -70,6 +70,7 @@ impl PurposeArgs {
             return Ok(self.take_over);
         }
 
+        let managers = escape_controls(&original.managers.join(", "));
         print_note(format!(
             "The managers of the original cluster ({managers}) do not answer from here. Its last backup is from {}.\n\
              If it is gone for good, this host takes over. Otherwise, this is a drill, which {DRILL_LIMITS}.",
@@ -79,10 +80,16 @@ impl PurposeArgs {
     }
 }
 
+/// Returns the sentence that names the managers of the original cluster that have answered, if any have.
+pub(super) fn describe_running(managers: &[String]) -> Option<String> {
+    (!managers.is_empty())
+        .then(|| escape_controls(&format!("The original cluster still runs ({}).", managers.join(", "))))
+}
+
 fn describe(cluster: &BackedUpCluster) -> String {
     let mut facts = vec![format!("last backup {}", format_time(cluster.last_backup))];
     facts.push(format!("managers {}", cluster.managers.join(" ")));
-    if cluster.is_running {
+    if !cluster.running_managers.is_empty() {
         facts.push("still running".to_owned());
     }
     if !cluster.applications.is_empty() {

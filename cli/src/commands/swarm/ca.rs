@@ -50,7 +50,8 @@ pub(super) async fn run(client: &Client, args: CaArgs) -> anyhow::Result<()> {
     }
     client.update(&format!("/swarm/update?version={}", swarm.version.index), &spec).await?;
     if args.detach {
-        return operations::print_running(client, OperationKind::CaRotation).await;
+        let rotations = operations::running(client, OperationKind::CaRotation).await?;
+        return rotations.iter().try_for_each(|rotation| print_line(&rotation.id));
     }
     wait(client, args.quiet).await?;
     show(&client.get("/swarm").await?)

@@ -119,6 +119,9 @@ async fn remove_one(
     let is_for_good = args.discard_data || args.trash;
     let question = match is_for_good {
         true => format!("This deletes the {kind} of volume {name} on {nodes} for good."),
+        false if copies.iter().all(|copy| copy.node_state == "removed") => {
+            format!("This gives up the {kind} of volume {name} on {nodes}, which is no longer in the cluster.")
+        }
         false => format!("This puts the {kind} of volume {name} on {nodes} into the trash, for 7 days."),
     };
     confirm(args.yes || args.force && !is_for_good, &question)?;

@@ -49,6 +49,13 @@ pub(crate) fn deploy(
         draft.put(Application { trust: Trust::Trusted, ..Application::clone(&application) })?;
     }
 
+    if let Some(removal) = application.removal.as_ref().filter(|removal| !removal.volumes.is_empty()) {
+        let volumes = Vec::from_iter(removal.volumes.iter().cloned()).join(", ");
+        notes.warnings.push(format!(
+            "this cancels a 'skep down --volumes' that has not ended, so these volumes keep their data: {volumes}"
+        ));
+    }
+
     // Change the services.
     let mut spec = request::complete(tables, &application, deployment, rights, notes)?;
     sharing::separate(tables, deployment, &mut spec);

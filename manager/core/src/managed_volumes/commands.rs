@@ -20,6 +20,7 @@ use super::outcome::{all_backups, edit, end};
 use super::start::{self, find, replaced_copy};
 use super::steps::unfinished;
 use super::{backup_plans, backup_sets, reverted, schedule, trash};
+use crate::operations;
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
 use crate::plan::draft::Draft;
 
@@ -392,7 +393,7 @@ fn repeated_batch(tables: &Tables, requests: &[Request]) -> Option<OperationId> 
     // A backup that has begun lacks the writes since then.
     let is_as_good = |operation: &VolumeOperation| match operation.request {
         Request::BackUp { .. } | Request::BackUpCluster => operation.phase == Phase::Waiting,
-        _ => operation.phase != Phase::Failed,
+        _ => operation.phase != Phase::Failed && !operations::is_stranded_restore(tables, operation),
     };
     let mut batches = unfinished(tables).filter(|operation| !operation.is_automatic).map(|operation| operation.batch);
     batches.find(|&batch| {

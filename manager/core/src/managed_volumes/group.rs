@@ -243,6 +243,7 @@ pub(super) fn check_available(node: &Node) -> Result<(), String> {
         (_, Availability::Drain) => "it is drained",
         (_, Availability::Pause) => "it is paused",
         _ if node.drain().is_some() => "it is being drained",
+        _ if node.is_rebooting() => "it is being rebooted",
         (NodeState::Ready, Availability::Active) => return Ok(()),
     };
     Err(reason.to_owned())

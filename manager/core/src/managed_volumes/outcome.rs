@@ -268,6 +268,7 @@ pub(super) fn set_target(
     new.ancestors.clone_from(&history.ancestors);
     if let Some(old) = target(draft.tables()) {
         new.is_drill = old.is_drill;
+        new.original_managers.clone_from(&old.original_managers);
         new.checks.next_share = old.checks.next_share;
         // The next check marks the damaged backups again.
         new.checks.is_due = !old.checks.damaged_snapshots.is_empty();

@@ -58,16 +58,30 @@ pub(crate) fn problems(tables: &Tables, now: Timestamp) -> Vec<Problem> {
         problems.insert(0, Problem { evidence, services, node: copy.node_name.clone(), ..problem });
     }
     if let Some(target) = target(tables) {
+        let again = "Wait for the next attempt, or try again now";
         let attempts = [
-            (ProblemKind::Backup, "the last backup of the cluster's state", &target.cluster_attempt),
-            (ProblemKind::Prune, "the last pruning of backups", &target.prune_attempt),
-            (ProblemKind::Verify, "the last check of the backups", &target.verify_attempt),
+            (
+                ProblemKind::Backup,
+                "the last backup of the cluster's state",
+                &target.cluster_attempt,
+                Remedy::run(again, "skep backup now"),
+            ),
+            (
+                ProblemKind::Prune,
+                "the last pruning of backups",
+                &target.prune_attempt,
+                Remedy::run(again, "skep backup prune"),
+            ),
+            (
+                ProblemKind::Verify,
+                "the last check of the backups",
+                &target.verify_attempt,
+                Remedy::run(again, "skep backup verify"),
+            ),
         ];
-        for (kind, what, attempt) in attempts {
+        for (kind, what, attempt, remedy) in attempts {
             let Some(error) = &attempt.error else { continue };
-            let problem = Problem::new(error).with_remedy(
-                Remedy::say("Check the backup target").and(Remedy::say("The cluster then tries again by itself")),
-            );
+            let problem = Problem::new(error).with_remedy(remedy);
             problems.push(problem.about(ProblemSubject::BackupTarget, kind, format!("{what} has failed")));
         }
     }
@@ -209,7 +223,7 @@ fn copy_problems(tables: &Tables, volume: &ManagedVolume) -> Vec<Problem> {
 fn backup_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> Option<Problem> {
     let problem = |title, cause: &str| {
         of_volume(volume, ProblemKind::Backup, title, cause)
-            .with_remedy(Remedy::run("Check the volume's node and the backup target, and try again", "skep backup now"))
+            .with_remedy(Remedy::run("Make a new backup", "skep backup now"))
     };
     let (name, Attempt { at, error }) = (&volume.name, &volume.backup_attempt);
     let is_retrying = |operation: &&VolumeOperation| {

@@ -9,6 +9,7 @@ use skep_tables::Tables;
 
 use super::catalog::stored;
 use super::commands::{RestoreScope, restored_backups, restores};
+use super::group::Group;
 use super::joint_pause::skew_warnings;
 use super::start::{duplicated_copy, prepare, silent_home};
 use crate::outcome::ControlError;
@@ -16,8 +17,8 @@ use crate::outcome::ControlError;
 /// A disk is nearly full if less than a tenth of it is free, and less than this.
 const FREE_BYTES_MIN: i64 = 5 << 30;
 
-/// Returns the warnings for a restore: if its backups are from different times, if data comes back on another node, or
-/// if a disk would get full.
+/// Returns the warnings for a restore: if its backups are from different times, if data comes back on another node or
+/// on one that does not suit its services, or if a disk would get full.
 ///
 /// # Errors
 ///
@@ -47,6 +48,15 @@ pub fn restore_warnings(
         if let Some((home, new)) = silent_home(tables, &start.parts).zip(tables.nodes.get(start.node)) {
             let [home, new] = [home, new].map(|node| node.display_name());
             warnings.push(format!("node {home} is down, so the data and its services go to node {new}"));
+        }
+        let group = Group { users: start.users, ..Group::default() };
+        if let Some(node) = tables.nodes.get(start.node).filter(|_| !group.users.is_empty())
+            && let Err(reason) = group.check_node(tables, node)
+        {
+            warnings.push(format!(
+                "the data goes to node {}, where its services cannot start: {reason}. --on chooses another node",
+                node.display_name()
+            ));
         }
         let total = sizes.entry(start.node).or_default();
         *total = total.saturating_add(size);

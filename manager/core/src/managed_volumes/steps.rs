@@ -178,6 +178,14 @@ impl Step<'_, '_> {
         self.draft.put(VolumeOperation { message: reason, blocker: None, ..self.operation.clone() })
     }
 
+    /// Stores the operation that has to end first.
+    fn queue_behind(&mut self, blocker: OperationId) -> Result<(), ControlError> {
+        if self.operation.blocker == Some(blocker) {
+            return Ok(());
+        }
+        self.draft.put(VolumeOperation { blocker: Some(blocker), message: String::new(), ..self.operation.clone() })
+    }
+
     /// Fails if a copy has changed its role, for example because a user has removed the volume.
     fn check_copies(&self) -> Result<(), ControlError> {
         if let Request::Duplicate { volume, copy, .. } = &self.operation.request {
@@ -228,9 +236,9 @@ impl Step<'_, '_> {
 
         // The state of the cluster must list the backups of its volumes, so it comes last.
         if waiting.request == Request::BackUpCluster
-            && unfinished_backups(tables).any(|backup| backup.batch == waiting.batch)
+            && let Some(backup) = unfinished_backups(tables).find(|backup| backup.batch == waiting.batch)
         {
-            return Ok(());
+            return self.queue_behind(backup.id);
         }
         // The operation that holds a claim may still change the copies, so nothing is chosen before it has ended.
         if !self.clear_the_way(&waiting)? || joint_pause::is_queued(tables, &waiting) {
@@ -303,13 +311,7 @@ impl Step<'_, '_> {
                         holder.title
                     )));
                 }
-                if self.operation.blocker != Some(holder.id) {
-                    self.draft.put(VolumeOperation {
-                        blocker: Some(holder.id),
-                        message: String::new(),
-                        ..self.operation.clone()
-                    })?;
-                }
+                self.queue_behind(holder.id)?;
             }
         }
         Ok(false)

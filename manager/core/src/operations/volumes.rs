@@ -52,10 +52,19 @@ pub(crate) fn of_volume_operation(tables: &Tables, operation: &VolumeOperation) 
             _ if operation.phase == Phase::Starting => Priority::Relocation,
             Request::UpdateStandby { .. } => Priority::Relocation,
             Request::Move { .. } | Request::Prune { .. } | Request::BackUp { .. } => Priority::Recovery,
+            _ if is_stranded_restore(tables, operation) => Priority::Recovery,
             _ => Priority::Emergency,
         }),
         ..Operation::new(operation.id, OperationKind::Volume, subject, title(operation), operation.since)
     }
+}
+
+/// Returns whether an operation restores data on a node that is down. Another restore may then replace it.
+pub(crate) fn is_stranded_restore(tables: &Tables, operation: &VolumeOperation) -> bool {
+    let node = operation.node.and_then(|id| tables.nodes.get(id));
+    matches!(operation.request, Request::Restore { .. })
+        && !operation.phase.has_ended()
+        && node.is_some_and(|node| node.status.state == NodeState::Down)
 }
 
 fn claims(tables: &Tables, operation: &VolumeOperation) -> Vec<(Resource, Claim)> {

@@ -195,7 +195,7 @@ fn outage(tables: &Tables, catalog: &Catalog<'_>, node: &Node, is_alone: bool) -
     remedy = remedy.and(Remedy::run("Check the host, its network and the daemon's log there", "journalctl -u skep"));
     if is_alone {
         remedy = remedy.and(Remedy::run(
-            "If this manager has a new address, name the other nodes' addresses",
+            format!("If the manager has a new IP address, tell it where {name} is"),
             "skep swarm reconnect ADDRESS",
         ));
     }

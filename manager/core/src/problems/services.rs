@@ -7,16 +7,19 @@ use std::sync::Arc;
 
 use skep_model::condition::ConditionKind;
 use skep_model::constraint::Constraint;
+use skep_model::managed_volume::VolumeUser;
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
 use skep_model::remedy::Remedy;
 use skep_model::service::UpdateState;
 use skep_model::task::{FailureKind, Slot};
-use skep_model::{Node, NodeId, NodeState, Service, ServiceMode, Task, TaskState, Timestamp};
+use skep_model::{
+    Availability, ManagedVolumeId, Node, NodeId, NodeState, Service, ServiceMode, Task, TaskState, Timestamp,
+};
 use skep_tables::Tables;
 
 use super::placement::Refusals;
 use super::{failures, ports, runs};
-use crate::managed_volumes::mounts::is_irreplaceable;
+use crate::managed_volumes::mounts::{self, is_irreplaceable};
 use crate::services::orchestrator::{dependencies, readiness};
 
 /// Maximum length of a chain of dependencies that is followed to its cause.
@@ -239,7 +242,20 @@ fn pending_reason(
     depth: usize,
 ) -> Option<Problem> {
     let is_new = !dependencies::has_run(tables, service);
-    is_new.then(|| dependency_reason(tables, refusals, service, depth)).flatten().or_else(|| refusals.of(tables, task))
+    let dependency = is_new.then(|| dependency_reason(tables, refusals, service, depth)).flatten();
+    dependency.or_else(|| refusals.of(tables, task)).or_else(|| data_on_inactive_node(tables, task))
+}
+
+/// Returns the reason if a task waits because a user has drained or paused the node that has its data.
+fn data_on_inactive_node(tables: &Tables, task: &Task) -> Option<Problem> {
+    mounts::names(task).into_iter().find_map(|volume| {
+        let copy = tables.managed_volumes.get(ManagedVolumeId::of(&volume))?.copy_of(&VolumeUser::of(task))?;
+        let node = tables.nodes.get(copy.node)?;
+        let is_inactive = node.status.state == NodeState::Ready && node.spec.availability != Availability::Active;
+        let remedy = Remedy::run("Let that node run tasks", format!("skep node activate {}", node.display_name()))
+            .or(Remedy::run("Move the data", format!("skep volume move {volume} NODE")));
+        (is_inactive && !task.status.error.is_empty()).then(|| Problem::new(&task.status.error).with_remedy(remedy))
+    })
 }
 
 fn dependency_reason(tables: &Tables, refusals: &Refusals, service: &Service, depth: usize) -> Option<Problem> {

@@ -31,10 +31,9 @@ impl BackedUpCluster {
         self.history.cluster.map(|id| id.to_string()).unwrap_or_default()
     }
 
-    /// Returns whether one of the managers answers. If none does, the cluster may still run behind a firewall.
-    pub async fn is_running(&self) -> bool {
-        let answers = join_all(self.managers.iter().map(|addr| cluster_at(addr)).collect::<Vec<_>>()).await;
-        answers.into_iter().flatten().any(|cluster| Some(cluster) == self.history.cluster)
+    /// Returns the addresses of the managers that answer. See [`running_managers`].
+    pub async fn running_managers(&self) -> Vec<String> {
+        running_managers(&self.managers, self.history.cluster.as_slice()).await
     }
 
     /// Returns the ancestors of a cluster that is restored from this one.
@@ -48,6 +47,14 @@ impl BackedUpCluster {
         let inherited_until = other.history.cluster.and_then(|id| self.history.ancestors.get(&id));
         inherited_until.is_some_and(|&last| other.last_backup <= last)
     }
+}
+
+/// Returns those of the `addresses` at which a manager of one of the `clusters` answers. If none does, a cluster may
+/// still run behind a firewall.
+pub async fn running_managers(addresses: &[String], clusters: &[ClusterId]) -> Vec<String> {
+    let answers = join_all(Vec::from_iter(addresses.iter().map(|address| cluster_at(address)))).await;
+    let running = addresses.iter().zip(answers).filter(|(_, answer)| answer.is_some_and(|id| clusters.contains(&id)));
+    running.map(|(address, _)| address.clone()).collect()
 }
 
 /// The clusters in a repository.

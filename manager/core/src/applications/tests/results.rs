@@ -59,6 +59,20 @@ fn each_removal_keeps_its_own_result() {
 }
 
 #[test]
+fn deployment_during_a_removal_says_that_the_volumes_stay() {
+    let mut world = cluster();
+    up(&mut world, vec![service("api", "1")]);
+    let mut shop = skep_model::Application::clone(world.tables.applications.by_name("shop").unwrap());
+    let operation = skep_model::OperationId::from_u128(1);
+    shop.removal = Some(skep_model::application::Removal { operation, volumes: ["shop_data".into()].into() });
+    world.write(vec![Action::Update(shop.into())]);
+
+    let next = deployment(&world, vec![service("api", "2")]);
+    let plan = dry_run(&world.tables, Principal::Root, &next, world.now).unwrap();
+    assert!(plan.notes.warnings.concat().contains("keep their data: shop_data"), "{:?}", plan.notes.warnings);
+}
+
+#[test]
 fn stuck_removal_does_not_recommend_a_cancellation() {
     let mut world = cluster();
     up(&mut world, vec![service("api", "1")]);

@@ -126,6 +126,40 @@ fn restore_fails_if_its_node_is_removed_before_the_service_works() {
 }
 
 #[test]
+fn repeated_restore_replaces_one_whose_node_is_down() {
+    let mut lab = with_backups();
+    lab.is_slow = true;
+    lab.restore("").unwrap();
+    lab.set_state(2, NodeState::Down);
+
+    lab.is_slow = false;
+    lab.restore("").unwrap();
+    lab.pass(60);
+    assert_eq!(lab.slots(), [1], "{}", lab.messages());
+}
+
+#[test]
+fn restore_warns_if_the_service_cannot_run_on_its_node() {
+    let mut lab = with_backups();
+    let scope = RestoreScope::Volume { name: "data".into(), backup: String::new(), new_name: String::new() };
+    let warnings = |lab: &Lab| super::super::restore_warnings(&lab.world.tables, &scope, Some(node(3))).unwrap();
+    assert_eq!(warnings(&lab), [""; 0]);
+
+    lab.update(ServiceChange::Spec(Box::new(spec("db", 1, Some(2)))));
+    assert!(warnings(&lab).concat().contains("service db has the constraint"), "{:?}", warnings(&lab));
+}
+
+#[test]
+fn backup_of_the_state_names_the_backup_that_it_waits_for() {
+    let mut lab = with_backups();
+    lab.is_slow = true;
+    lab.run(VolumeCommand::BackUp { volumes: Vec::new() }).unwrap();
+
+    let notes = crate::operations::notes(&lab.world.tables, lab.world.now).join("\n");
+    assert!(notes.contains("waiting for the backup of data"), "{notes}");
+}
+
+#[test]
 fn original_data_stays_within_reach_after_several_failed_restores() {
     let mut lab = with_backups();
     lab.pass(60);

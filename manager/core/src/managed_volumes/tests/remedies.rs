@@ -204,3 +204,13 @@ fn forced_removal_gives_up_no_data() {
     *protects_data = true;
     assert!(lab.execute(forced).unwrap_err().contains("'skep node rm --discard-data n2'"));
 }
+
+#[test]
+fn service_whose_data_is_on_a_drained_node_gets_the_ways_out() {
+    let mut lab = Lab::with(spec("db", 1, None));
+    lab.drain(2, "--force").unwrap();
+    lab.pass(30);
+
+    let text = lab.problem(&ProblemSubject::Service(lab.world.tables.services.by_name("db").unwrap().id));
+    assert!(text.contains("'skep node activate n2'") && text.contains("'skep volume move data NODE'"), "{text}");
+}
