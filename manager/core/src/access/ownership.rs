@@ -155,12 +155,16 @@ pub(crate) fn is_in_use(tables: &Tables, application: &Application) -> bool {
         || previews_of(tables, application.id).next().is_some()
 }
 
-/// Deletes the applications whose last object is gone, for example after `docker stack rm`.
+/// Deletes the applications whose last object is gone, for example after `docker stack rm`. An application stays while an
+/// operation works on it, because the last step of that operation must store the result.
 #[must_use]
 pub fn delete_unused_applications(tables: &Tables, now: Timestamp) -> Transaction {
     let mut transaction = Transaction::new(now);
     for application in tables.applications.iter().filter(|application| !is_in_use(tables, application)) {
-        transaction.delete(ObjectKey::Application(application.id), application.meta.version);
+        let key = ObjectKey::Application(application.id);
+        if tables.operations.find(Key::Changing).all(|operation| operation.subject != key) {
+            transaction.delete(key, application.meta.version);
+        }
     }
     transaction
 }

@@ -59,6 +59,22 @@ fn each_removal_keeps_its_own_result() {
 }
 
 #[test]
+fn cleanup_of_unused_applications_leaves_a_removal_its_last_step() {
+    let mut world = cluster();
+    let mut api = service("api", "1");
+    // Without a network, the application has no object left when its task has stopped.
+    Arc::make_mut(&mut api.task_template).networks.clear();
+    let first = Deployment { networks: Vec::new(), ..deployment(&world, vec![api]) };
+    world.deploy(first);
+
+    execute(&mut world, Command::RemoveApplication { name: "shop".into(), volumes: [].into() }).unwrap();
+    world.settle();
+    world.write(crate::access::ownership::delete_unused_applications(&world.tables, world.now).actions);
+    finish(&mut world);
+    assert_eq!(stored(&world, OperationKind::Down), ["Ended(Succeeded)"]);
+}
+
+#[test]
 fn deployment_during_a_removal_says_that_the_volumes_stay() {
     let mut world = cluster();
     up(&mut world, vec![service("api", "1")]);
