@@ -297,6 +297,8 @@ fn deployers_stay_in_their_applications_and_confined_ones_stay_confined() {
     let (mut deployed, mut runs) = (0, 0);
     for seed in crate::services::orchestrator::tests::seeds(30) {
         runs += 1;
+        // A panic of the lab does not know the seed.
+        eprintln!("seed {seed}");
         let random = StdRng::seed_from_u64(seed);
         let mut run = Run { lab: CommandLab::new(), random, log: Vec::new(), offered: BTreeSet::new() };
         for application in APPLICATIONS {

@@ -73,12 +73,28 @@ pub(super) fn stop_separated_tasks(plan: &mut ServicePlan, cluster: &ClusterSnap
     for change in plan.changes.iter_mut().filter(|change| change.is_live()) {
         let task = &change.task;
         let Some(node) = task.node_id.filter(|_| task.status.state >= TaskState::Assigned) else { continue };
-        if nodes_of_providers(cluster, task)
-            .is_some_and(|providers| !providers.nodes.is_empty() && !providers.nodes.contains(&node))
-        {
+        let is_separated = nodes_of_providers(cluster, task)
+            .is_some_and(|providers| !providers.nodes.is_empty() && !providers.nodes.contains(&node));
+        // Services that follow each other would swap their nodes for ever.
+        if is_separated && !follows_itself(cluster, task) {
             change.advance_desired_state(TaskState::Shutdown);
         }
     }
+}
+
+/// Returns whether the chain of a task's providers leads back to its own service. Compose files cannot have such a cycle,
+/// but updates of single services can create one.
+fn follows_itself(cluster: &ClusterSnapshot<'_>, task: &Task) -> bool {
+    let mut visited = BTreeSet::new();
+    let mut pending = Vec::from_iter(task.spec.providers());
+    while let Some(name) = pending.pop() {
+        let Some(provider) = cluster.tables.service_of(task.owner, name) else { continue };
+        if visited.insert(provider.id) {
+            let live = cluster.tables.tasks_of_service(provider.id).filter(|task| task.is_runnable());
+            pending.extend(live.flat_map(|task| task.spec.providers()));
+        }
+    }
+    visited.contains(&task.service_id)
 }
 
 /// Returns whether a service joins the network namespace of another one, or the reverse.
@@ -162,6 +178,22 @@ mod tests {
             world.pass(Duration::from_secs(60));
             assert_eq!(world.running(), "");
         }
+    }
+
+    #[test]
+    fn services_that_follow_each_other_stay_where_they_are() {
+        let next_to = |provider: &str| vec![provider.to_owned()];
+        let mut world = World::new(2, replicated(1));
+        add_service(&mut world, "guest", TaskSpec::default());
+        assert_eq!(world.running(), "n1:1 n2:1");
+
+        // Both change at once, so each new task goes to the node that the other service is leaving.
+        let mut guest = Service::clone(world.tables.services.by_name("guest").unwrap());
+        Arc::make_mut(&mut guest.spec.task_template).colocated_with = next_to("web");
+        world.write(vec![Action::Update(guest.into())]);
+        world.update(|spec| spec.colocated_with = next_to("guest"));
+        world.pass(Duration::from_secs(60));
+        assert_eq!(world.running(), "n1:1 n2:1");
     }
 
     #[test]
