@@ -722,6 +722,25 @@ fn power_cuts_and_exits_with_code_0_do_not_fail_a_release() {
 }
 
 #[test]
+fn power_cut_just_after_the_start_of_a_task_does_not_fail_its_release() {
+    for new in [service("api", "2"), starting_first(service("api", "2"))] {
+        let mut world = deployed();
+        let second = deployment(&world, vec![new]);
+        submit(&mut world, second).unwrap();
+        world.pass(Duration::from_secs(1));
+
+        let task = world.tables.tasks.iter().find(|task| task.spec.container.image == "2").unwrap();
+        assert_eq!(task.status.state, TaskState::Running);
+        let interruption = Some(skep_model::task::Interruption::HostFailure);
+        let status =
+            TaskStatus { state: TaskState::Failed, interruption, timestamp: world.now, ..TaskStatus::default() };
+        world.write(vec![Action::Update(Task { status, ..Task::clone(task) }.into())]);
+        finish(&mut world);
+        assert_eq!(state(&world), "at 2; Succeeded Succeeded; api:2 worker:1");
+    }
+}
+
+#[test]
 fn worker_that_ends_itself_restarts_at_once_and_is_no_problem() {
     let mut world = site(vec![service("worker", "1")]);
     for _ in 0..5 {

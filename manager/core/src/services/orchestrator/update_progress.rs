@@ -280,10 +280,12 @@ fn is_restarting(
 }
 
 /// Returns whether a task ended too early: before it reached RUNNING, or at most `monitor` after
-/// that. The states FAILED, REJECTED and COMPLETE all count as ended.
+/// that. The states FAILED, REJECTED and COMPLETE all count as ended. An interruption, such as a power cut, says nothing
+/// about the new version, and does not count.
 fn has_ended_early(task: &Task, monitor: Duration) -> bool {
     let ended = matches!(task.status.state, TaskState::Failed | TaskState::Rejected | TaskState::Complete);
-    ended && task.running_since.is_none_or(|since| task.status.timestamp.since(since) <= monitor)
+    let is_early = task.running_since.is_none_or(|since| task.status.timestamp.since(since) <= monitor);
+    ended && is_early && task.status.interruption.is_none()
 }
 
 /// Returns whether a stop-first update keeps an old task running until a node has prepared its replacement.
