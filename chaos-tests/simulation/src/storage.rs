@@ -82,6 +82,11 @@ impl Storage {
     /// Notes the copies that the user, or the user's failover policy, has chosen.
     pub(crate) fn observe(&self, tables: &Tables) {
         let mut state = self.state();
+        // After `down --volumes`, the database may start with an empty volume.
+        let mut removals = tables.applications.iter().flat_map(|application| &application.removal);
+        if removals.any(|removal| removal.volumes.contains(VOLUME)) {
+            state.chosen_contents.insert(0);
+        }
         let is_choice = |request: &Request| matches!(request, Request::Restore { .. } | Request::Promote { .. });
         for operation in tables.volume_operations.iter().filter(|operation| is_choice(&operation.request)) {
             for copy in operation.parts.iter().filter(|part| part.volume == VOLUME).filter_map(|part| part.new) {

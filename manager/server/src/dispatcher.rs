@@ -68,7 +68,7 @@ const GRACE_PERIODS: u32 = 3;
 const HOLD_PERIODS: u32 = 2;
 /// Interval at which the leader looks for nodes that have missed their deadline.
 const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// A gap between two of these checks from which the leader assumes that it was suspended or overloaded itself.
+/// The shortest gap between two of these checks that means that the leader itself was suspended or overloaded.
 const STALL_MIN: Duration = Duration::from_millis(500);
 /// The session number of a node that has not connected to this leader yet.
 const NO_SESSION: u64 = 0;

@@ -184,7 +184,10 @@ async fn orchestrate(runner: Runner, store: Store, verifies_plans: bool) {
         // After a conflict, make the other writers wait. Otherwise, a worker that keeps changing the
         // status of one task could make every plan fail, for all services.
         let _paused = if std::mem::take(was_rejected) { Some(store.pause_updates().await) } else { None };
-        let plan = skep_raft_store::compute(|| make_plan(planner, &store.view(), now(), &mut TaskId::random));
+        // After a panic, the next round begins with a new planner, which plans all services.
+        let mut in_use = std::mem::take(planner);
+        let plan = skep_raft_store::compute(|| make_plan(&mut in_use, &store.view(), now(), &mut TaskId::random));
+        *planner = in_use;
         if plan.transaction.is_empty() {
             return Ok(Next::FirstChange(plan.next_run));
         }

@@ -12,6 +12,7 @@ use skep_manager_core::nodes::reboots::RebootCommand;
 use skep_model::adoption::DockerHost;
 use skep_model::backup_test::TestSpec;
 use skep_model::container::Mount;
+use skep_model::owner::NAMESPACE_LABEL;
 use skep_model::reboot::RebootOptions;
 use skep_model::service::UpdateConfig;
 use skep_model::units::{ByteSize, Nanos};
@@ -55,6 +56,9 @@ impl Project {
     pub(super) fn deploy(self, tables: &Tables, version: u64) -> Command {
         let mut database = data::database(true);
         database.volume_policies.retain(|_| self.has_standby);
+        // The label makes the volume a part of the application, which `down --volumes` removes.
+        let mount = &mut Arc::make_mut(&mut database.task_template).container.mounts[0];
+        mount.volume_options.get_or_insert_default().labels.insert(NAMESPACE_LABEL.into(), APPLICATION.into());
         let mut migration = services::service("migrate", 1);
         migration.mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 };
         Arc::make_mut(&mut migration.task_template).container.image = images::migration(version);
@@ -165,7 +169,8 @@ pub(super) fn random(tables: &Tables, project: Project) -> Option<(&'static str,
             },
         ),
         21 if rand::random_ratio(1, 3) => {
-            ("down", Command::RemoveApplication { name: APPLICATION.into(), volumes: [].into() })
+            let volumes = rand::random::<bool>().then_some(volume).into_iter().collect();
+            ("down", Command::RemoveApplication { name: APPLICATION.into(), volumes })
         }
         22 => {
             let service =

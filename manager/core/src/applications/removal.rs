@@ -20,7 +20,7 @@ use crate::queries::releases::{releases, services_of};
 use crate::services::{csi_volume, network, payload, service};
 
 /// Removes the services and releases of an application, and marks it for [`finish`]. `volumes` are the names of
-/// the volumes to delete, too. Returns the ID of the operation, which is `new` unless a removal is in progress.
+/// the volumes to delete, too. Returns the ID of the operation, which is `new` unless it continues a running removal.
 pub(crate) fn start(
     tables: &Tables,
     tx: &mut Transaction,
@@ -47,8 +47,9 @@ pub(crate) fn start(
     for release in releases(tables, application) {
         tx.delete(ObjectKey::Release(release.id), release.meta.version);
     }
-    let operation =
-        application.removal.as_ref().map_or_else(|| OperationId::from_u128(new), |running| running.operation);
+    // If this command spares a volume, the running removal will not do what it was asked to. A new ID cancels it.
+    let continued = application.removal.as_ref().filter(|running| running.volumes.is_subset(&volumes));
+    let operation = continued.map_or_else(|| OperationId::from_u128(new), |running| running.operation);
     tx.update(Application {
         current: 0,
         rollout: None,

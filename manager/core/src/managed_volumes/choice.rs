@@ -217,9 +217,9 @@ pub(crate) fn removal_consequences(catalog: &Catalog<'_>, node: &Node) -> Vec<St
                  until you run 'skep volume rm --on {} {name}'",
                 node.display_name()
             ),
-            None if has_siblings => format!("volume {volume} has no backup, so the data of this replica is lost"),
+            None if has_siblings => format!("volume {volume} has no backup, so the data of this replica would be lost"),
             Some(remedy) => format!("volume {volume} then waits until you {remedy}"),
-            None => format!("volume {volume} has no backup and no other copy, so its data is lost"),
+            None => format!("volume {volume} has no backup and no other copy, so its data would be lost"),
         }
     };
     catalog.data_on(node).into_iter().map(describe).collect()

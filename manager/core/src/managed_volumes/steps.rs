@@ -294,10 +294,11 @@ impl Step<'_, '_> {
             Admission::Start => return Ok(true),
             // An operation that was queued behind the holder waits until the holder has ended.
             Admission::Preempt(holder) if self.operation.blocker == Some(holder.id) => {}
-            Admission::Preempt(holder) => {
-                let other = self.tables.volume_operations.get(holder.id).expect("only operations on volumes yield");
-                outcome::give_way(&mut self.draft, other, &header.title)?;
-            }
+            Admission::Preempt(holder) => match self.tables.volume_operations.get(holder.id) {
+                Some(other) => outcome::give_way(&mut self.draft, other, &header.title)?,
+                // The other kinds, such as `skep down`, only give way to a deployment that replaces them.
+                None => self.queue_behind(holder.id)?,
+            },
             Admission::WaitFor(holder) => {
                 let has_data = |name| stored(self.tables, name).is_some_and(|volume| volume.has_data());
                 let replaces_data =

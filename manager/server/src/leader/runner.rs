@@ -1,7 +1,9 @@
 //! Runs the leader's loops. A loop that keeps failing or hangs is reported as a problem.
 
+use std::panic::AssertUnwindSafe;
 use std::time::{Duration, SystemTime};
 
+use futures::FutureExt as _;
 use skep_loops::Loops;
 use skep_manager_core::outcome::ControlError;
 use skep_manager_core::plan::wakeup::NextWakeup;
@@ -12,6 +14,8 @@ use crate::writes;
 
 /// The delay after a failed round.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The further delay after a round that has panicked, which keeps the messages from flooding the log.
+const PANIC_DELAY: Duration = Duration::from_secs(5);
 /// The delay between a change of the store and the next round, which then covers all changes in between.
 const DEBOUNCE: Duration = Duration::from_millis(10);
 /// The longest time between two rounds, because the clock may be set meanwhile.
@@ -39,6 +43,16 @@ pub(super) fn now() -> Timestamp {
     Timestamp::from_system(SystemTime::now())
 }
 
+/// Turns the panic of a round into its failure. The other loops then go on, and one of them reports the problem. A round
+/// changes the store only with whole transactions, so it can be repeated.
+async fn catch_panic(round: impl Future<Output = Result<Next, ControlError>>) -> Result<Next, ControlError> {
+    if let Ok(result) = AssertUnwindSafe(round).catch_unwind().await {
+        return result;
+    }
+    tokio::time::sleep(PANIC_DELAY).await;
+    Err(ControlError::invalid("it has crashed, which is a bug in Skep"))
+}
+
 impl Runner {
     pub(super) const fn new(store: Store, loops: Loops) -> Self {
         Self { store, loops }
@@ -54,7 +68,7 @@ impl Runner {
         let mut applied = self.store.applied();
         loop {
             applied.mark_unchanged();
-            let next = rounds.round(round()).await.unwrap_or(Next::After(RETRY_DELAY));
+            let next = rounds.round(catch_panic(round())).await.unwrap_or(Next::After(RETRY_DELAY));
             if let Next::Change(time) | Next::FirstChange(time) = next {
                 let limit = time.map_or(IDLE_INTERVAL, |time| time.since(now()).min(IDLE_INTERVAL));
                 if let Ok(Err(_)) = tokio::time::timeout(limit, applied.changed()).await {
@@ -95,5 +109,16 @@ impl Runner {
             drop(self.store.propose(&transaction).await);
         }
         Ok(Next::After(REPORT_INTERVAL))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn round_that_panics_has_failed() {
+        let error = catch_panic(async { panic!("a bug") }).await.err().unwrap();
+        assert!(error.message.contains("crashed"), "{error}");
     }
 }

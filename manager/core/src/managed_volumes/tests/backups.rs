@@ -29,6 +29,16 @@ pub(super) fn with_backups() -> Lab {
     lab
 }
 
+/// Returns a cluster in which `data` belongs to the application `shop`.
+fn with_application() -> Lab {
+    let mut db = spec("db", 1, None);
+    let options = Arc::make_mut(&mut db.task_template).container.mounts[0].volume_options.get_or_insert_default();
+    options.labels.insert(skep_model::owner::NAMESPACE_LABEL.into(), "shop".into());
+    let mut lab = Lab::new();
+    lab.execute(Command::CreateService { application: Some("shop".into()), spec: db }).unwrap();
+    lab
+}
+
 impl Lab {
     pub(super) fn set_target(&mut self) {
         let location = Location::Directory { node: node(3), path: "/backups".into() };
@@ -58,6 +68,32 @@ fn node_with_the_backups_is_only_removed_by_force() {
     };
     assert!(lab.execute(remove(false)).unwrap_err().contains("has the backups, in /backups"));
     lab.execute(remove(true)).unwrap();
+}
+
+#[test]
+fn backup_waits_for_the_removal_of_its_volume() {
+    let mut lab = with_application();
+    lab.set_target();
+
+    // The lab has no loop for applications, so the removal does not end.
+    lab.execute(Command::RemoveApplication { name: "shop".into(), volumes: ["data".into()].into() }).unwrap();
+    lab.run(VolumeCommand::BackUp { volumes: vec!["data".into()] }).unwrap();
+
+    let removal = lab.world.tables.applications.by_name("shop").unwrap().removal.as_ref().unwrap();
+    let mut blockers = lab.world.tables.volume_operations.iter().map(|operation| operation.blocker);
+    assert!(blockers.any(|blocker| blocker == Some(removal.operation)), "{}", lab.messages());
+}
+
+#[test]
+fn removal_that_keeps_the_volumes_cancels_one_that_would_delete_them() {
+    let mut lab = with_application();
+    for volumes in [["data".into()].into(), [].into()] {
+        lab.execute(Command::RemoveApplication { name: "shop".into(), volumes }).unwrap();
+    }
+
+    let mut states = Vec::from_iter(lab.world.tables.operations.iter().map(|header| format!("{:?}", header.state)));
+    states.sort();
+    assert_eq!(states, ["Ended(Cancelled)", "Running"]);
 }
 
 #[test]
