@@ -426,7 +426,8 @@ pub struct ReleaseFailure {
     pub rollback_error: Option<String>,
     /// The problem that the failed service had. A rollback usually ends it.
     pub problem: Option<Box<crate::problem::Problem>>,
-    /// The number of the release that ran before, unless there was none, or the user has turned rollbacks off.
+    /// The number of the release to which the cluster has returned, or else of the last good one. `None` if no release ran
+    /// before, or if the user has turned rollbacks off.
     pub fallback: Option<u64>,
     /// Sentences about the jobs that have run, and about the changes to access and values that were undone.
     pub notes: Vec<String>,

@@ -222,7 +222,7 @@ fn release_changes(
 
     if !deployment.force {
         operations::require_claims(tables, &operations::deployment_of(application)).map_err(|error| {
-            let hint = if application.rollout.is_some() { ". --replace replaces that deployment" } else { "" };
+            let hint = if application.rollout.is_some() { ". To deploy anyway, add --replace" } else { "" };
             ControlError::new(error.reason, format!("{error}{hint}"))
         })?;
         check_no_newer_release(tables, application, deployment.based_on)?;

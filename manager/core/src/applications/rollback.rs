@@ -182,16 +182,28 @@ impl FailedRelease<'_> {
             }
             Err(reason) => reason,
         };
+        failure.fallback = Some(self.way_back(draft.base()));
         if self.failing.is_empty() {
             failure.rollback_error = Some(reason);
             return;
         }
         match attempt(draft, self.application, |draft| self.return_code(draft)) {
-            Ok(services) => failure.rollback = AutomaticRollback::Code(services),
+            Ok(services) => {
+                failure.fallback = Some(self.fallback.release);
+                failure.rollback = AutomaticRollback::Code(services);
+            }
             Err(other) if other == reason => return failure.rollback_error = Some(reason),
             Err(other) => failure.rollback_error = Some(other),
         }
-        failure.notes.push(format!("The whole release was not undone: {}.", reason.trim_end_matches('.')));
+        failure.notes.push(format!("Skep has not rolled back the whole release: {}.", reason.trim_end_matches('.')));
+    }
+
+    /// Returns the number of the release to which a user should go back. The one that ran before may have failed, too.
+    fn way_back(&self, tables: &Tables) -> u64 {
+        let previous = self.fallback.release;
+        let all = releases(tables, self.application);
+        let good = all.iter().rfind(|earlier| earlier.number <= previous && earlier.state == ReleaseState::Succeeded);
+        good.map_or(previous, |good| good.number)
     }
 
     /// Returns to the state before the release. Returns a sentence for each change of access and values that this undoes.

@@ -741,6 +741,39 @@ fn power_cut_just_after_the_start_of_a_task_does_not_fail_its_release() {
 }
 
 #[test]
+fn repeated_deployment_does_not_succeed_while_its_service_crashes() {
+    // Try each moment of the restart delay, and of the task's short run.
+    for seconds in 0..12 {
+        let mut world = site(Vec::new());
+        let deploy = |world: &mut World| {
+            let crashing = deployment(world, vec![service("api", "dies-after-2")]);
+            submit(world, crashing).unwrap();
+        };
+        deploy(&mut world);
+        while current(&world).state == ReleaseState::Deploying {
+            watch(&mut world, 1);
+        }
+        watch(&mut world, seconds + 15);
+
+        deploy(&mut world);
+        watch(&mut world, 400);
+        assert!(!current(&world).has_ever_succeeded(), "after {seconds} s: {}", state(&world));
+    }
+}
+
+#[test]
+fn way_back_does_not_lead_to_a_failed_release() {
+    let mut world = deployed();
+    let mut second = deployment(&world, vec![service("api", "bad")]);
+    second.options.no_rollback = true;
+    world.deploy(second);
+    up(&mut world, vec![starting_first(service("api", "bad"))]);
+
+    let ReleaseState::Failed(failure) = &current(&world).state else { panic!("{}", state(&world)) };
+    assert!(failure.advice("shop").to_string().contains("skep rollback -p shop 1"), "{failure:?}");
+}
+
+#[test]
 fn worker_that_ends_itself_restarts_at_once_and_is_no_problem() {
     let mut world = site(vec![service("worker", "1")]);
     for _ in 0..5 {

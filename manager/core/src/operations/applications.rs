@@ -73,6 +73,13 @@ pub(crate) fn deployment_of(application: &Application) -> Operation {
     }
 }
 
+/// Returns whether an operation has deployed the current release of its application.
+pub(super) fn is_of_current_release(tables: &Tables, header: &Operation) -> bool {
+    let application = tables.application(header.owner);
+    let current = application.and_then(|application| release(tables, application, application.current));
+    current.is_some_and(|current| ids::same(current.id.to_bytes()) == header.id)
+}
+
 /// Returns the release whose failure the cluster has answered with `next`, a rollback of the code.
 fn failed_before<'a>(tables: &'a Tables, application: &Application, next: &Release) -> Option<&'a Release> {
     let ReleaseReason::CodeRollback(_) = next.reason else { return None };

@@ -15,7 +15,8 @@ use super::{applications, running, volumes};
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
 
-/// The number of ended operations that are kept. The oldest one is forgotten.
+/// The number of ended operations that are kept, and the oldest one is forgotten. Those of current releases are kept in
+/// addition, because a deployment without changes returns their IDs.
 const ENDED_MAX: usize = 200;
 /// The number of characters that are kept of a cause.
 const CAUSE_LEN_MAX: usize = 2000;
@@ -181,7 +182,8 @@ pub(crate) fn record_all(tables: &Tables, now: Timestamp) -> Transaction {
     }
 
     if tx.is_empty() && tables.operations.len() > ENDED_MAX {
-        let mut ended = Vec::from_iter(tables.operations.iter().filter(|header| header.has_ended()));
+        let ended = tables.operations.iter().filter(|header| header.has_ended());
+        let mut ended = Vec::from_iter(ended.filter(|header| !applications::is_of_current_release(tables, header)));
         ended.sort_by_key(|header| std::cmp::Reverse(header.meta.version));
         for header in ended.iter().skip(ENDED_MAX) {
             tx.delete(ObjectKey::Operation(header.id), header.meta.version);

@@ -75,6 +75,23 @@ fn cleanup_of_unused_applications_leaves_a_removal_its_last_step() {
 }
 
 #[test]
+fn result_of_the_current_release_outlasts_many_later_ones() {
+    let mut world = cluster();
+    up(&mut world, vec![service("api", "1")]);
+    let ended = skep_model::Operation::clone(world.tables.operations.iter().next().unwrap());
+    for number in 1..=210 {
+        let id = skep_model::OperationId::from_u128(number);
+        world.write(vec![Action::Create(
+            skep_model::Operation { id, kind: OperationKind::Update, ..ended.clone() }.into(),
+        )]);
+    }
+
+    world.write(operations::record_all(&world.tables, world.now).actions);
+    assert_eq!(stored(&world, OperationKind::Update).len(), 200);
+    assert_eq!(stored(&world, OperationKind::Release), ["Ended(Succeeded)"]);
+}
+
+#[test]
 fn deployment_during_a_removal_says_that_the_volumes_stay() {
     let mut world = cluster();
     up(&mut world, vec![service("api", "1")]);

@@ -117,12 +117,9 @@ pub(crate) fn assess_slots(
     };
     let is_current = |task: &&Arc<Task>| slots.map_or_else(|| !plan.is_dirty(task), |slots| slots.contains(&task.slot));
     let current = || plan.changes.iter().map(|change| &change.task).filter(is_current);
-    // `spec_version` is the log index at which a task was created. An operation on volumes creates its tasks early and
-    // holds them back, so for `slots`, the index of their last change counts instead.
-    let is_recent = |task: &&Arc<Task>| {
-        let index = if slots.is_some() { task.meta.version } else { task.meta.spec_version };
-        index > since
-    };
+    // The last change of a task counts, and not its creation: a task may have waited for a dependency, for an operation on
+    // its volumes, or for its restart delay.
+    let is_recent = |task: &&Arc<Task>| task.meta.version > since;
     let failed: Vec<_> = current().filter(is_recent).filter(|task| has_failed(task)).cloned().collect();
     let counts = count_slots(&plan, &cluster, slots, may_finish);
     let (readiness, detail) = summarize(service, &counts, &failed);
@@ -134,9 +131,9 @@ pub(crate) fn assess_slots(
             first_runs.entry(task.slot).or_insert(at);
         }
     }
-    let started = current().filter(is_recent).filter(|task| task.is_runnable()).filter_map(|task| task.running_since);
+    let last_start = current().filter(|task| task.is_runnable()).filter_map(|task| task.running_since).max();
     let stable_at =
-        started.max().filter(|_| !plan.is_job()).and_then(|at| now.end_of_wait(at, monitor_period(service)));
+        last_start.filter(|_| !plan.is_job()).and_then(|at| now.end_of_wait(at, monitor_period(service, at)));
     let serving = current().filter(|task| task.is_runnable() && task.status.error.is_empty() && !plan.is_job());
     let closed = serving.filter_map(|task| {
         Some((listening::closed_port(&service.spec, service.previous_spec.as_ref(), task, novelty, now)?, task.clone()))
@@ -287,10 +284,11 @@ pub(super) fn has_health_check(spec: &ServiceSpec) -> bool {
     check.and_then(|check| check.test.first()).is_some_and(|kind| kind != "NONE")
 }
 
-/// Returns the time for which a new task must run before its service counts as stable.
-fn monitor_period(service: &Service) -> Duration {
-    // An update monitors its tasks itself.
-    if service.update_status.as_ref().is_some_and(|update| update.state == UpdateState::Completed) {
+/// Returns the time for which a task that began to run at `start` must go on before its service counts as stable.
+fn monitor_period(service: &Service, start: Timestamp) -> Duration {
+    // An update has monitored its own tasks, but not their later replacements.
+    let completed = service.update_status.as_ref().filter(|update| update.state == UpdateState::Completed);
+    if completed.and_then(|update| update.completed_at).is_some_and(|end| start <= end) {
         return Duration::ZERO;
     }
     let spec = &service.spec;
