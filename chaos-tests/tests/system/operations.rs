@@ -92,6 +92,26 @@ fn status_of_an_application_begins_with_the_cause() {
 }
 
 #[test]
+fn last_line_of_a_detached_command_stands_for_all_of_its_work() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    cluster.host(1).import_busybox();
+    let shop = Terminal::new(cluster.host(1), cluster.host(1).dir().join("shop"));
+
+    // The addresses of the routes do not follow the ID.
+    shop.write("stack.yaml", "services: {web: {image: skep/whoami, x-routes: [shop.test:8000]}}");
+    shop.prints("skep operation watch $(skep stack deploy -d -c stack.yaml shop | tail -n 1)", "has succeeded");
+
+    // Each of two services gets its own update.
+    shop.ok("echo old | skep secret create key -");
+    shop.ok(
+        "for name in a b; do skep service create -q --name $name --secret key --update-monitor 1ms skep/whoami; done",
+    );
+    let watched = shop.ok("skep operation watch $(echo new | skep secret rotate -d key - | tail -n 1)");
+    assert!(watched.contains("service a has succeeded") && watched.contains("service b has succeeded"), "{watched}");
+}
+
+#[test]
 fn test_of_backups_fails_if_the_database_exits_without_an_error() {
     require_root!();
     let cluster = TestCluster::swarm(1, 1);

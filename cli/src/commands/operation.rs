@@ -18,10 +18,11 @@ pub(crate) enum OperationCommand {
         #[command(flatten)]
         format: OutputArg,
     },
-    /// Show the progress of an operation until it ends, and fail unless it has succeeded
+    /// Show the progress of operations until they end, and fail unless all have succeeded
     Watch {
-        /// ID of the operation, or its start
-        id: String,
+        /// ID of an operation, or its start
+        #[arg(required = true, value_name = "ID")]
+        ids: Vec<String>,
     },
     /// Cancel an operation and its parts; a deployment is rolled back
     Cancel {
@@ -33,7 +34,12 @@ pub(crate) enum OperationCommand {
 pub(crate) async fn run(client: &Client, command: OperationCommand) -> anyhow::Result<()> {
     match command {
         OperationCommand::Ls { all, format } => list(client, all, format).await,
-        OperationCommand::Watch { id } => watch(client, &id).await,
+        OperationCommand::Watch { ids } => {
+            for id in &ids {
+                watch(client, id).await?;
+            }
+            Ok(())
+        }
         OperationCommand::Cancel { id } => cancel(client, &id).await,
     }
 }

@@ -153,12 +153,12 @@ async fn rotate(client: &Client, RotateArgs { application, wait, name, file }: R
             "the Compose file of {application} sets this secret: update its source before you deploy again"
         ));
     }
+    if wait.detach && !operations.is_empty() {
+        // One line, so that `tail -n 1` passes all IDs to `skep operation watch`.
+        return print_line(&operations.join(" "));
+    }
     for id in &operations {
-        if wait.detach {
-            print_line(id)?;
-        } else {
-            await_restart(client, id, &mut interrupts).await?;
-        }
+        await_restart(client, id, &mut interrupts).await?;
     }
     Ok(())
 }

@@ -151,7 +151,8 @@ async fn deploy_stack(client: &Client, args: DeployArgs) -> anyhow::Result<()> {
     };
     let number = deployment::deploy(client, &project, &options).await?.release;
     release::wait(client, stack, number, &args.rollout, &mut signal(SignalKind::interrupt())?).await?;
-    if args.rollout.quiet { Ok(()) } else { print_routes(&project) }
+    // With `--detach`, the last line is the ID of the operation.
+    if args.rollout.quiet || args.rollout.detach { Ok(()) } else { print_routes(&project) }
 }
 
 /// Prints the address of each route. Its certificate may still be pending.

@@ -53,7 +53,8 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs) -> anyhow::Result<()
     let is_busy = is_series_running(client).await?;
     ensure!(
         down.is_empty() || is_busy,
-        "cannot upgrade while nodes are down: {}. If a new daemon does not start, run '{PREVIOUS} setup --force' on its host",
+        "cannot upgrade while nodes are down: {}. Start them, or remove them. If an upgrade has broken a daemon, run \
+         '{PREVIOUS} setup --force' on its host",
         down.join(", ")
     );
     ensure!(!(is_busy && args.rollback), "a reboot or an upgrade is running: see 'skep operation ls'");
