@@ -266,7 +266,11 @@ fn invalid_and_rotated_join_tokens_are_rejected() {
     let state = second.ok(&["info", "--format", "{{.Swarm.LocalNodeState}}"]);
     assert_eq!(state.trim(), "inactive", "failed joins leave the node unchanged");
     let fresh = first.ok(&["swarm", "join-token", "-q", "worker"]).trim().to_owned();
+
+    // After the join, the cluster knows the node's name, even if the link is slow.
+    let _link = second.move_away(Duration::from_millis(200));
     second.ok(&["swarm", "join", "--token", &fresh, &target]);
+    first.ok(&["node", "update", "--label-add", "disk=ssd", "n2"]);
     let refused = second.fails(&["swarm", "init"]);
     assert!(refused.contains("already part of a swarm"), "{refused}");
 }

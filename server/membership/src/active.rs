@@ -100,7 +100,7 @@ pub struct ActiveNode {
     /// Serializes promotions, demotions and the shutdown of the node.
     role: tokio::sync::Mutex<()>,
     /// The role that the leader has last given this node.
-    wanted_role: watch::Sender<Option<NodeRole>>,
+    pub(super) wanted_role: watch::Sender<Option<NodeRole>>,
     pub(super) stop: CancellationToken,
     /// The background tasks, which end after `stop` is cancelled.
     pub(super) tasks: TaskTracker,

@@ -13,6 +13,7 @@ use super::state::NodeStateFile;
 use super::{DATA_PATH_PORT, Swarm, SwarmError, admission, check_data_path_port, data_path, failed, ports};
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+const FIRST_SESSION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The parameters of `swarm join`.
 #[derive(Clone, Debug, Default)]
@@ -98,7 +99,12 @@ impl Swarm {
             return Err(error);
         }
         node.start_agent();
+        let mut role = node.wanted_role.subscribe();
         *self.active.write().await = Some(node);
+
+        // The cluster learns the host name with the first session, and a script may use that name next. The node has joined
+        // even if the session takes longer.
+        drop(tokio::time::timeout(FIRST_SESSION_TIMEOUT, role.wait_for(Option::is_some)).await);
         Ok(())
     }
 }
