@@ -755,9 +755,11 @@ impl TaskRunner {
             }
             // The container is unhealthy.
             ContainerState::Running(_) => {
+                // A check that runs during the stop fails for another reason, so take the output first.
+                let probe = self.last_probe();
                 let stopped = self.engine.containers().stop(&self.name(), None).await;
                 let code = stopped.map_or_else(|error| with_causes(&error), |exit| exit.code.to_string());
-                let error = format!("task: non-zero exit ({code}): unhealthy container{}", self.last_probe());
+                let error = format!("task: non-zero exit ({code}): unhealthy container{probe}");
                 self.report_failure(TaskState::Failed, "started", FailureKind::Unhealthy, error);
             }
             ContainerState::Created | ContainerState::Restarting(_) => {}
