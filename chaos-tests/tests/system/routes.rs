@@ -147,7 +147,7 @@ fn domain_is_served_on_every_node_through_updates_upgrades_and_reboots() {
 fn check_stack(shop: &Shop) {
     let manager = shop.manager();
     fs::write(shop.path("compose.yaml"), SHOP.replace("@VERSION", "five").replace("@REPLICAS", "0")).unwrap();
-    let output = manager.ok(&["stack", "deploy", "-d", "-c", &shop.path("compose.yaml"), "outlet"]);
+    let output = manager.ok(&["stack", "deploy", "-c", &shop.path("compose.yaml"), "outlet"]);
     assert!(output.contains("https://shop.test/admin"), "{output}");
     wait_until("the route of the stack is served", LIMIT, || {
         let response = shop.get(manager, &["-u", "bob:wax", "https://shop.test/admin/orders"]);
