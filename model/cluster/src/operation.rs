@@ -8,7 +8,7 @@ use skep_encoding::Extensible;
 
 use crate::Timestamp;
 use crate::id::{NodeId, OperationId};
-use crate::managed_volume::ManagedVolumeId;
+use crate::managed_volume::{CopyId, ManagedVolumeId};
 use crate::meta::Meta;
 use crate::object_key::ObjectKey;
 use crate::owner::{ApplicationId, Owner};
@@ -191,8 +191,8 @@ pub enum Resource {
     BackupTarget,
     /// The list of all backups in the target.
     BackupList,
-    /// The next backup of a volume, or of the cluster's state.
-    NextBackup(Option<ManagedVolumeId>),
+    /// The next backup of a current copy, or of the cluster's state.
+    NextBackup(Option<CopyId>),
     /// The next test of an application's backups.
     NextBackupTest(ApplicationId),
     /// The cluster's one series of reboots or upgrades.

@@ -87,7 +87,9 @@ fn claims(tables: &Tables, operation: &VolumeOperation) -> Vec<(Resource, Claim)
         }
         Request::UpdateStandby { .. } => volumes(Shared),
         Request::BackUp { .. } => {
-            let next = ids.iter().map(|&id| (Resource::NextBackup(Some(id)), Exclusive));
+            // Replicas with their own copies of one volume do not take turns, because they share a pause.
+            let copies = operation.parts.iter().filter_map(|part| part.old);
+            let next = copies.map(|copy| (Resource::NextBackup(Some(copy)), Exclusive));
             [volumes(Shared), writes_backup, next.collect()].concat()
         }
         Request::BackUpCluster => [writes_backup, vec![(Resource::NextBackup(None), Exclusive)]].concat(),

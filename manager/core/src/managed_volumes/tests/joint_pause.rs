@@ -11,7 +11,12 @@ use super::backups::HOUR;
 use super::*;
 
 fn add_service(lab: &mut Lab, name: &str, number: u128) {
-    let mut spec = spec(&format!("shop_{name}"), 1, Some(number));
+    add_replicas(lab, name, 1, Some(number));
+}
+
+/// Adds a service to the application `shop`. Each replica has its own copy of the volume `name`.
+fn add_replicas(lab: &mut Lab, name: &str, replicas: u64, node: Option<u128>) {
+    let mut spec = spec(&format!("shop_{name}"), replicas, node);
     let mount = &mut Arc::make_mut(&mut spec.task_template).container.mounts[0];
     let labels = [(NAMESPACE_LABEL.to_owned(), "shop".to_owned())].into();
     mount.source = name.to_owned();
@@ -124,6 +129,23 @@ fn backups_that_wait_for_the_pause_leave_room_for_the_rest_of_their_node() {
     assert_eq!(lab.pause_orders(), [Wait; 2]);
     names.iter().for_each(|name| lab.report_pause(name, PauseReport::Ready));
     assert_eq!(lab.pause_orders(), [Freeze; 3]);
+}
+
+#[test]
+fn replicas_with_their_own_copies_share_the_pause() {
+    let mut lab = Lab::new();
+    add_replicas(&mut lab, "db", 3, None);
+    lab.set_target();
+    lab.is_slow = true;
+    lab.run(VolumeCommand::BackUp { volumes: Vec::new() }).unwrap();
+
+    // A replica that waited for the end of another one's backup would never get ready for their pause.
+    let work_per_node = [1, 2, 3].map(|number| orders::of_node(&lab.world.tables, node(number)).work.len());
+    assert_eq!(work_per_node, [1, 1, 1]);
+
+    lab.is_slow = false;
+    lab.settle();
+    assert_eq!(lab.warnings_of_restore(), "");
 }
 
 #[test]
