@@ -140,8 +140,9 @@ fn replicas_with_their_own_copies_share_the_pause() {
     lab.run(VolumeCommand::BackUp { volumes: Vec::new() }).unwrap();
 
     // A replica that waited for the end of another one's backup would never get ready for their pause.
-    let work_per_node = [1, 2, 3].map(|number| orders::of_node(&lab.world.tables, node(number)).work.len());
-    assert_eq!(work_per_node, [1, 1, 1]);
+    let is_backup = |work: &Work| matches!(work.action, WorkAction::BackUp { .. });
+    let backs_up = |number| orders::of_node(&lab.world.tables, node(number)).work.iter().any(is_backup);
+    assert_eq!([1, 2, 3].map(backs_up), [true; 3]);
 
     lab.is_slow = false;
     lab.settle();
