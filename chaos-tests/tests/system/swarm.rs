@@ -331,10 +331,14 @@ fn snapshots_follow_the_configured_interval_and_survive_restarts() {
     let host = cluster.host(1);
     host.ok(&["swarm", "update", "--snapshot-interval", "10"]);
     host.ok(&["service", "create", "-d", "--name", "web", "--replicas", "0", "skep/whoami"]);
-    for number in 0..30 {
-        host.ok(&["service", "update", "-d", "--label", &format!("n={number}"), "web"]);
+    let snapshots = || host.log().matches("requested a snapshot").count();
+    for numbers in [0..15, 15..30] {
+        let before = snapshots();
+        for number in numbers {
+            host.ok(&["service", "update", "-d", "--label", &format!("n={number}"), "web"]);
+        }
+        wait_until("another snapshot is taken", LIMIT, || (snapshots() > before, host.log()));
     }
-    assert!(host.log().matches("requested a snapshot").count() >= 2, "{}", host.log());
     host.kill_daemon();
     host.start_daemon();
     let label = host.ok(&["service", "inspect", "--format", "{{.Spec.Labels.n}}", "web"]);

@@ -93,6 +93,15 @@ fn unpack(archive: &Path, host: &Host) {
     assert!(unpacked.success, "{unpacked:?}");
 }
 
+/// Waits until a container of `service` runs, and returns its ID. Until the node reports, `service ls` still counts the
+/// tasks that ran when the cluster was stored.
+fn await_container(host: &Host, service: &str) -> String {
+    let running = || host.ok(&["ps", "-q", "--filter", &format!("name={service}")]);
+    wait_until("the container runs", LIMIT, || (!running().is_empty(), host.ok(&["ps", "-a"])));
+    host.await_replicas(service, "1/1");
+    running().trim().to_owned()
+}
+
 fn await_route(host: &Host) {
     let root = host.dir().join("root.pem").display().to_string();
     let request =
@@ -117,9 +126,8 @@ fn cluster_of_the_first_release_starts_with_all_its_objects() {
     host.import_busybox();
 
     // Docker's objects.
-    host.await_replicas("plain", "1/1");
-    let task = host.ok(&["ps", "-q", "--filter", "name=plain"]);
-    assert_eq!(host.ok(&["exec", task.trim(), "cat", "/run/secrets/password", "/settings"]), "honey\nbees=3\n");
+    let task = await_container(host, "plain");
+    assert_eq!(host.ok(&["exec", &task, "cat", "/run/secrets/password", "/settings"]), "honey\nbees=3\n");
     assert_eq!(host.ok(&["node", "inspect", "-f", "{{.Spec.Labels.zone}}", "self"]), "garden\n");
     assert!(host.ok(&["network", "ls"]).contains("backend"));
     host.ok(&["service", "rollback", "-d", "plain"]);
