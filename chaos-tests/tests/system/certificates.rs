@@ -38,7 +38,7 @@ impl<'a> Pebble<'a> {
         fs::write(format!("{files}.crt"), own.cert.pem()).unwrap();
         fs::write(format!("{files}.key"), own.signing_key.serialize_pem()).unwrap();
         let config = json!({ "pebble": {
-            "listenAddress": format!("{}:{port}", host.addr()),
+            "listenAddress": format!("127.0.0.1:{port}"),
             "managementListenAddress": format!("{}:{}", host.addr(), port + 1),
             "certificate": format!("{files}.crt"),
             "privateKey": format!("{files}.key"),
@@ -51,15 +51,37 @@ impl<'a> Pebble<'a> {
         fs::write(format!("{files}.json"), config.to_string()).unwrap();
         let start = format!("exec env PEBBLE_VA_NOSLEEP=1 pebble {options} -config {files}.json >{files}.log 2>&1");
         host.spawn("sh", &["-c", &start]);
-        Self { host, files, port }
+        let pebble = Self { host, files, port };
+        pebble.start_queue(&format!("{}{}", own.cert.pem(), own.signing_key.serialize_pem()));
+        pebble
+    }
+
+    /// Starts HAProxy at the CA's address. It accepts concurrent requests, and passes them to Pebble one at a time.
+    ///
+    /// Pebble 2.4 can deadlock if one request creates an order while another one reads an authorization.
+    fn start_queue(&self, certificate_and_key: &str) {
+        let (files, address, port) = (&self.files, self.host.addr(), self.port);
+        let config = format!(
+            "listen pebble
+                 mode http
+                 timeout connect 1m
+                 timeout client 1m
+                 timeout server 1m
+                 bind {address}:{port} ssl crt {files}.pem alpn h2,http/1.1
+                 server pebble 127.0.0.1:{port} ssl verify none maxconn 1\n"
+        );
+        fs::write(format!("{files}.pem"), certificate_and_key).unwrap();
+        fs::write(format!("{files}.cfg"), config).unwrap();
+        self.host.spawn("haproxy", &["-n", "100", "-f", &format!("{files}.cfg")]);
     }
 
     /// Waits until the CA runs, and makes the cluster use it.
     pub(crate) fn select(&self, manager: &Host) {
         let (root, url) = (self.root_file(), format!("https://{}:{}/roots/0", self.host.addr(), self.port + 1));
-        wait_until("pebble runs", LIMIT, || (self.host.exec("curl", &["-skf", "-o", &root, &url]).success, self.log()));
         let (directory, ca) =
             (format!("https://{}:{}/dir", self.host.addr(), self.port), format!("{}.crt", self.files));
+        let download = ["-skf", "--fail-early", "-o", &root, &url, &directory];
+        wait_until("pebble runs", LIMIT, || (self.host.exec("curl", &download).success, self.log()));
         let key_file = format!("{}.eab", self.files);
         fs::write(&key_file, format!("{EAB_KEY}\n")).unwrap();
         manager.ok(&[
