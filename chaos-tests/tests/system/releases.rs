@@ -7,14 +7,7 @@ use std::time::Duration;
 
 use skep_chaos_tests::{Host, TestCluster, require_root, wait_until};
 
-/// The API takes a second to listen. With `EXPOSE`, the first release waits until the leader knows that port.
-const DOCKERFILE: &str = "FROM busybox
-COPY version /www/
-EXPOSE 8000
-CMD grep -q bad /www/version && echo no such table && exit 3; sleep 1; exec httpd -f -p 8000 -h /www
-";
-
-/// The API has one replica, no health check and no published port.
+/// The API has one replica, no health check and no published port, and it takes a second to listen.
 const SHOP: &str = r#"
 name: shop
 x-quick: &quick {stop_grace_period: 1s, init: true, deploy: {update_config: {monitor: 500ms}}}
@@ -27,6 +20,7 @@ services:
   api:
     <<: *quick
     build: .
+    command: sh -c "grep -q bad /www/version && echo no such table && exit 3; sleep 1; exec httpd -f -p 8000 -h /www"
     depends_on: {migrate: {condition: service_completed_successfully}}
     secrets: [key]
   worker: {<<: *quick, image: shop-api, command: sleep 999, depends_on: [api]}
@@ -52,7 +46,7 @@ impl<'a> Checkout<'a> {
         fs::create_dir(&checkout.dir).unwrap();
         host.import_busybox();
         checkout.write("compose.yaml", SHOP);
-        checkout.write("Dockerfile", DOCKERFILE);
+        checkout.write("Dockerfile", "FROM busybox\nCOPY version /www/");
         checkout.set_version("one");
         checkout
     }
@@ -112,7 +106,8 @@ fn team_deploys_through_two_managers_survives_a_bad_release_and_rolls_back() {
     let [first, second] = [1, 2].map(|number| Checkout::new(cluster.host(number)));
     assert!(first.ok("plan").contains("+ api: starts 1 task"));
     first.ok("up");
-    wait_until("each node reaches the API", Duration::from_secs(10), || {
+    // The first task of the API has no predecessor, so nothing tells Skep that it is going to listen.
+    wait_until("the API listens", Duration::from_secs(10), || {
         (cluster.hosts().all(|host| host.curl("http://127.0.0.1:8080/version") == "one\n"), String::new())
     });
     let tasks = |service: &str| first.ok(&format!("service ps -q shop_{service}"));

@@ -18,9 +18,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long to wait for the remaining ports of a starting task once the task listens on one port.
 const OTHER_PORTS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The shortest delay between two checks of a running task.
+/// The shortest and the longest delay between two checks of a running task.
 const CHECK_DELAY_MIN: Duration = Duration::from_millis(50);
-/// The longest delay between two checks of a running task whose ports matter to the leader.
 const CHECK_DELAY_MAX: Duration = Duration::from_secs(5);
 /// How long a task without published ports is checked.
 const CHECK_PERIOD: Duration = Duration::from_mins(5);
@@ -132,23 +131,35 @@ fn lacks_port(task: &Task, status: &TaskStatus, published: &BTreeSet<u16>) -> bo
 
 /// Returns the delay before the next check of a task that has run for `age`, or `None` to end the checks.
 ///
-/// The delay grows with the age. The checks never end for a task with routes or published ports, because a release can
-/// change those without replacing the task.
+/// The delay is a tenth of the age, even if no port is missing: an update only waits for the ports that were reported. The
+/// checks never end for a task with routes or published ports, because a release can change those without replacing the task.
 fn next_check_delay(age: Duration, lacks_port: bool, has_published_ports: bool) -> Option<Duration> {
     let period = if lacks_port { CHECK_PERIOD_WITH_MISSING_PORT } else { CHECK_PERIOD };
     if age > period && !has_published_ports {
         return None;
     }
-    Some(if lacks_port {
-        // The leader may be waiting, so check more often.
-        (age / 10).clamp(CHECK_DELAY_MIN, CHECK_DELAY_MAX)
-    } else if has_published_ports {
-        age.clamp(CHECK_DELAY_MIN, CHECK_DELAY_MAX)
-    } else {
-        age.max(CHECK_DELAY_MIN)
-    })
+    Some((age / 10).clamp(CHECK_DELAY_MIN, CHECK_DELAY_MAX))
 }
 
 fn tcp_ports(ports: impl Iterator<Item = (Protocol, u16)>) -> BTreeSet<u16> {
     ports.filter(|&(protocol, _)| protocol == Protocol::Tcp).map(|(_, port)| port).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The leader tells a replacement to wait for the reported ports. So even a port that nobody expects must be reported soon.
+    #[test]
+    fn unexpected_port_is_noticed_within_a_tenth_of_the_start_time() {
+        for has_published_ports in [false, true] {
+            for start_time in [1, 10, 100].map(Duration::from_secs) {
+                let mut age = Duration::ZERO;
+                while age < start_time {
+                    age += next_check_delay(age, false, has_published_ports).unwrap();
+                }
+                assert!(age <= start_time + start_time / 10, "opened after {start_time:?}, noticed after {age:?}");
+            }
+        }
+    }
 }
