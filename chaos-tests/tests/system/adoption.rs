@@ -352,15 +352,32 @@ impl<'a> Counter<'a> {
         list[0]["Phase"].as_str().unwrap_or_default().to_owned()
     }
 
-    /// Waits for the end, and checks that exactly one side runs, with all numbers. Returns whether that is Skep.
     #[track_caller]
-    fn check(&self) -> bool {
+    fn await_end(&self) {
         wait_until("the move has ended", 2 * LIMIT, || {
             (["adopted", "returned"].contains(&&*self.phase()), self.phase())
         });
+    }
+
+    /// If containerd dies while it creates a container's task, Docker refuses to start that container from then on.
+    /// Skep can only report that. If it does, checks that the report is true, and replaces the container as the user would.
+    #[track_caller]
+    fn replace_stuck_container(&self) {
+        self.await_end();
+        if self.docker.shell("skep adopt").contains("Docker could not start everything again") {
+            assert_has(&self.docker.fails("docker start counter-app-1"), &["exists"]);
+            self.docker.shell("cd counter; docker compose up -d --force-recreate");
+        }
+    }
+
+    /// Waits for the end, and checks that exactly one side runs, with all numbers. Returns whether that is Skep.
+    #[track_caller]
+    fn check(&self) -> bool {
+        self.await_end();
         let is_adopted = self.phase() == "adopted";
         let running = (self.host.running().len(), self.docker.shell("docker ps -q").lines().count());
-        assert_eq!(running, if is_adopted { (1, 0) } else { (0, 1) });
+        let expected = if is_adopted { (1, 0) } else { (0, 1) };
+        assert_eq!(running, expected, "{}", self.docker.shell("skep adopt; docker ps -a"));
         let of_docker = self.docker.shell("cat docker/data/volumes/counter_data/_data/log");
         let log = if is_adopted { self.host.ok(&["exec", "counter_app", "cat", "/v/log"]) } else { of_docker.clone() };
         assert!(
@@ -408,6 +425,7 @@ fn exactly_one_side_runs_after_a_crash_in_any_phase() {
         } else {
             docker.stop(Signal::SIGKILL);
             docker.start();
+            counter.replace_stuck_container();
         }
         let is_adopted = counter.check();
         println!("{victim} killed while {phase} (hit: {was_hit}): adopted: {is_adopted}");
