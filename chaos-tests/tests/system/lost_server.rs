@@ -97,6 +97,12 @@ fn await_whole(cluster: &TestCluster, knot: &NameServer<'_>) {
     knot.await_addresses(DOMAIN, &[1, 2, 3].map(|number| cluster.host(number)));
 }
 
+/// Returns the IDs of the tasks that the cluster lists as running on a node.
+fn running_on(manager: &Host, node: &Host) -> BTreeSet<String> {
+    let tasks = manager.ok(&["node", "ps", "--format", "{{.ID}} {{.CurrentState}}", node.name()]);
+    tasks.lines().filter_map(|line| Some(line.split_once(" Running")?.0.to_owned())).collect()
+}
+
 /// Cuts the power of a node, and compares what happens with the prediction.
 fn lose(cluster: &TestCluster, number: usize, visitor: &Visitor<'_>) {
     let (lost, manager) = (cluster.host(number), cluster.host(number % 3 + 1));
@@ -105,6 +111,8 @@ fn lose(cluster: &TestCluster, number: usize, visitor: &Visitor<'_>) {
     let consequences: Vec<Consequence> = serde_json::from_value(forecast["Consequences"].clone()).unwrap();
     assert!(consequences.iter().all(|it| it.effect != Effect::Fails), "{consequences:#?}");
 
+    let old_tasks = running_on(manager, lost);
+    assert!(!old_tasks.is_empty());
     let began = Instant::now();
     lost.power().cut();
     visitor.knot.await_addresses(DOMAIN, &[manager, cluster.host((number + 1) % 3 + 1)]);
@@ -130,6 +138,11 @@ fn lose(cluster: &TestCluster, number: usize, visitor: &Visitor<'_>) {
     }
 
     lost.power().on();
+    // Between the node's return and its first report, the old tasks count as running, and the cluster looks whole.
+    wait_until("the node runs only new tasks", RECOVERY_LIMIT, || {
+        let tasks = running_on(manager, lost);
+        (!tasks.is_empty() && tasks.is_disjoint(&old_tasks), format!("{tasks:?}"))
+    });
     await_whole(cluster, visitor.knot);
     let errors: Vec<_> = visitor.since(began).into_iter().filter(|request| request.error.is_some()).collect();
     let outage = errors.last().map(|last| last.ended_at - began).unwrap_or_default();
