@@ -359,7 +359,7 @@ impl<'a> Counter<'a> {
         });
     }
 
-    /// If containerd dies while it creates a container's task, Docker refuses to start that container from then on.
+    /// If containerd dies while it creates a container's task, Docker can refuse to start that container again.
     /// Skep can only report that. If it does, checks that the report is true, and replaces the container as the user would.
     #[track_caller]
     fn replace_stuck_container(&self) {

@@ -106,7 +106,7 @@ fn team_deploys_through_two_managers_survives_a_bad_release_and_rolls_back() {
     let [first, second] = [1, 2].map(|number| Checkout::new(cluster.host(number)));
     assert!(first.ok("plan").contains("+ api: starts 1 task"));
     first.ok("up");
-    // The first task of the API has no predecessor, so nothing tells Skep that it is going to listen.
+    // The first `up` does not wait for the API, because Skep does not know its port yet.
     wait_until("the API listens", Duration::from_secs(10), || {
         (cluster.hosts().all(|host| host.curl("http://127.0.0.1:8080/version") == "one\n"), String::new())
     });

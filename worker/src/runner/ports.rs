@@ -149,7 +149,7 @@ fn tcp_ports(ports: impl Iterator<Item = (Protocol, u16)>) -> BTreeSet<u16> {
 mod tests {
     use super::*;
 
-    /// The leader tells a replacement to wait for the reported ports. So even a port that nobody expects must be reported soon.
+    /// In an update, the new task waits for the ports of the old task. It can only wait for ports that were reported.
     #[test]
     fn unexpected_port_is_noticed_within_a_tenth_of_the_start_time() {
         for has_published_ports in [false, true] {
