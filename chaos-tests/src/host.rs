@@ -115,6 +115,18 @@ impl Host {
         eprintln!("--- end of the log of {}:\n{}", self.name(), end.join("\n"));
     }
 
+    /// Prints the host's containers and what it knows about the cluster, for the output of a failed test.
+    pub(crate) fn print_state(&self) {
+        let script = r#"for command in "ps -a" status "service ps --no-trunc $("$@" service ls -q)"; do
+            "$@" $command 2>&1 || true
+        done"#;
+        let mut shell = self.command(Path::new("timeout"));
+        shell.args(["10", "sh", "-c", script, "sh"]).arg(&self.settings.program).args(["-H", &self.socket()]);
+        if let Ok(output) = shell.output() {
+            eprintln!("--- state of {}:\n{}", self.name(), String::from_utf8_lossy(&output.stdout));
+        }
+    }
+
     /// Returns a command that runs in the host's namespaces.
     pub(crate) fn command(&self, program: &Path) -> Command {
         let mut command = Command::new("nsenter");

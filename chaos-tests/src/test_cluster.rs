@@ -234,6 +234,7 @@ impl Drop for TestCluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.hosts().for_each(Host::print_log);
+            self.hosts().for_each(Host::print_state);
         }
         processes::kill_by_path(self.dir.path());
         processes::clear_cgroups(&self.cgroup);

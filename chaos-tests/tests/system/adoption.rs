@@ -264,6 +264,7 @@ fn swarm_moves_one_stack_at_a_time_and_docker_is_uninstalled() {
     check(sites[0]);
     manager.shell("skep adopt --yes shop; skep adopt --yes blog");
     assert_has(&manager.shell("cd blog; skep up"), &["No changes"]);
+    sites.into_iter().for_each(check);
 
     // Docker writes its firewall rules after Skep this time.
     dockers[1].stop(Signal::SIGTERM);

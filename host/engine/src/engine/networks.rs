@@ -43,6 +43,8 @@ pub struct Networks {
     events: Arc<Events>,
     /// Held while a network is created, so that two networks never get the same name or subnet.
     creation: Mutex<()>,
+    /// Held while a new provider adopts the running containers, so that one that exits meanwhile leaves that provider.
+    provider_change: Mutex<()>,
 }
 
 impl fmt::Debug for Networks {
@@ -67,7 +69,7 @@ impl Networks {
             helper,
             config.userland_proxy,
         )?;
-        Ok(Self { local, config, table, events, creation: Mutex::default() })
+        Ok(Self { local, config, table, events, creation: Mutex::default(), provider_change: Mutex::default() })
     }
 
     /// Registers the endpoints and ports of a container that an earlier daemon has started.
@@ -389,10 +391,16 @@ impl Networks {
         Ok(())
     }
 
-    /// Sends a running container's current endpoints to the provider of the swarm's networks.
+    /// Sends a running container's current endpoints to the provider of the swarm's networks. The caller must hold the
+    /// container's `operation` lock.
     async fn update_provider(&self, container: &Container, net_config: &ContainerNetConfig<'_>) -> io::Result<()> {
         let ContainerState::Running(running) = container.state() else { return Ok(()) };
-        let forward_address = self.connect_to_provider(net_config, &running.endpoints, &running.ports).await?;
+        let connected = self.connect_to_provider(net_config, &running.endpoints, &running.ports).await;
+        // A container that has exited meanwhile may have left its networks before it joined them here.
+        if container.has_exited() {
+            self.tear_down(container).await;
+        }
+        let forward_address = connected?;
         container.update_running(|running| running.forward_address = forward_address);
         Ok(())
     }
@@ -596,7 +604,11 @@ impl Networks {
 
     /// Disconnects a container that has exited from all of its networks. Errors are logged.
     pub(super) async fn tear_down(&self, container: &Container) {
-        if let Some(provider) = self.local.provider()
+        let provider = {
+            let _guard = self.provider_change.lock().unwrap_or_else(PoisonError::into_inner);
+            self.local.provider()
+        };
+        if let Some(provider) = provider
             && let Err(error) = provider.leave(&container.id).await
         {
             tracing::warn!(container = %container.id, error = with_causes(&error), "cannot disconnect a container from the cluster's networks");
@@ -620,8 +632,10 @@ impl Networks {
     /// Sets the provider of the swarm's networks, or removes it if `provider` is `None`. Tells a
     /// new provider about the running containers that are already connected to those networks.
     pub fn set_provider(&self, provider: Option<Arc<dyn NetworkProvider>>) {
+        let _guard = self.provider_change.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(provider) = &provider {
-            for container in self.table.lock().values() {
+            // A container that has exited may have left its networks already, although its state is still `Running`.
+            for container in self.table.lock().values().filter(|container| !container.has_exited()) {
                 let ContainerState::Running(running) = container.state() else { continue };
                 let config = container.config();
                 let endpoints = match &config.network {
@@ -859,3 +873,6 @@ fn planned_endpoints(networks: &[TaskNetwork]) -> Vec<Endpoint> {
     };
     (0..).zip(networks).map(endpoint).collect()
 }
+
+#[cfg(test)]
+mod tests;
