@@ -1,5 +1,6 @@
 //! A simulated host in a [`TestCluster`](crate::TestCluster).
 
+pub(crate) mod failure_report;
 mod power;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +24,6 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time after which a command of the client counts as hanging. Without a limit, a deadlock in one
 /// daemon would block the whole test run.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(300);
-const PRINTED_LOG_LINES: usize = 60;
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Address of the daemon's metrics. Each host has its own loopback interface.
 const METRICS: &str = "127.0.0.1:9323";
@@ -105,26 +105,6 @@ impl Host {
     #[must_use]
     pub fn log(&self) -> String {
         fs::read_to_string(self.settings.dir.join("log")).unwrap_or_default()
-    }
-
-    /// Prints the end of the daemon's log, for the output of a failed test.
-    pub(crate) fn print_log(&self) {
-        let log = self.log();
-        let lines: Vec<&str> = log.lines().collect();
-        let end = &lines[lines.len().saturating_sub(PRINTED_LOG_LINES)..];
-        eprintln!("--- end of the log of {}:\n{}", self.name(), end.join("\n"));
-    }
-
-    /// Prints the host's containers and what it knows about the cluster, for the output of a failed test.
-    pub(crate) fn print_state(&self) {
-        let script = r#"for command in "ps -a" status "service ps --no-trunc $("$@" service ls -q)"; do
-            "$@" $command 2>&1 || true
-        done"#;
-        let mut shell = self.command(Path::new("timeout"));
-        shell.args(["10", "sh", "-c", script, "sh"]).arg(&self.settings.program).args(["-H", &self.socket()]);
-        if let Ok(output) = shell.output() {
-            eprintln!("--- state of {}:\n{}", self.name(), String::from_utf8_lossy(&output.stdout));
-        }
     }
 
     /// Returns a command that runs in the host's namespaces.

@@ -233,8 +233,7 @@ impl TestCluster {
 impl Drop for TestCluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.hosts().for_each(Host::print_log);
-            self.hosts().for_each(Host::print_state);
+            self.hosts().for_each(crate::host::failure_report::print);
         }
         processes::kill_by_path(self.dir.path());
         processes::clear_cgroups(&self.cgroup);
