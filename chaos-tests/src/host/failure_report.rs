@@ -1,4 +1,4 @@
-//! Prints what a host knows, for the output of a failed test.
+//! Prints the log and the state of a host after a test has failed.
 
 use std::path::Path;
 

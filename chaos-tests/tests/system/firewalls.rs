@@ -33,6 +33,8 @@ fn run(host: &Host, command: &str) {
 
 fn problem_names_the_command_that_opens_the_ports_of_routes(host: &Host) {
     let shell = crate::sick_nodes::terminal(host);
+    // The worker must reach the restarted manager, or `skep down` waits for it.
+    shell.ok("firewall-cmd --add-port=2377/tcp");
     shell.write("compose.yaml", "services: {web: {image: skep/whoami, x-routes: ['shop.test:8000']}}");
     let warning = "the firewall of node n1 blocks the ports 80 and 443";
     shell.awaits("skep plan 2>&1 || true", warning);

@@ -43,7 +43,7 @@ pub struct Networks {
     events: Arc<Events>,
     /// Held while a network is created, so that two networks never get the same name or subnet.
     creation: Mutex<()>,
-    /// Held while a new provider adopts the running containers, so that one that exits meanwhile leaves that provider.
+    /// Held while a new provider adopts the running containers. `tear_down` waits for it, and then uses that provider.
     provider_change: Mutex<()>,
 }
 
