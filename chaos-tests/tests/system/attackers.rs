@@ -227,13 +227,17 @@ fn demoted_manager_is_rejected_despite_its_valid_certificate() {
     });
 
     let (manager, worker) = (cluster.host(1), cluster.host(3));
-    run_on(attacker, async {
-        assert!(follow_events(identity(worker), manager.addr()).await.is_none(), "a worker cannot call nodes");
-        let (_send, mut events) = follow_events(former.clone(), worker.addr()).await.unwrap();
-        manager.ok(&["node", "demote", "n2"]);
-        let ended = events.read_to_end(1 << 20).await.unwrap_err();
-        assert!(format!("{ended:?}").contains("ApplicationClosed"), "{ended:?}");
-        assert!(follow_events(former.clone(), worker.addr()).await.is_none());
+    std::thread::scope(|threads| {
+        run_on(attacker, async {
+            assert!(follow_events(identity(worker), manager.addr()).await.is_none(), "a worker cannot call nodes");
+            let (_send, mut events) = follow_events(former.clone(), worker.addr()).await.unwrap();
+            // The command must not block the QUIC client. A late answer to the worker's close gets a stateless reset
+            // (RFC 9000, section 10.3), and quinn then reports that instead of the close.
+            threads.spawn(|| manager.ok(&["node", "demote", "n2"]));
+            let ended = events.read_to_end(1 << 20).await.unwrap_err();
+            assert!(format!("{ended:?}").contains("ApplicationClosed"), "{ended:?}");
+            assert!(follow_events(former.clone(), worker.addr()).await.is_none());
+        });
     });
     wait_until("the manager rejects all calls of the demoted node", LIMIT, || {
         let calls = run_on(attacker, async { manager_calls(connect_as(former.clone())).await });

@@ -223,8 +223,7 @@ fn only_task_that_fills_the_disk_is_paused_and_keeps_its_files() {
         "skep run -d --name plain --init --health-cmd true --health-interval 200ms -v kept:/kept busybox sleep 999",
     );
     shell.ok("skep exec plain fallocate -l 150M /large; skep service create --update-monitor 1s --name hog --init busybox sleep 999");
-    let fill =
-        "skep exec hog sh -c 'mkdir -p /app/uploads; cd /app/uploads; echo cat >photo; fallocate -l 1G video' || true";
+    let fill = "skep exec hog sh -c 'mkdir -p /app/uploads; cd /app/uploads; echo a cat >photo; fallocate -l 1G video' || true";
     shell.ok(fill);
     shell.awaits("skep why | xargs", "which writes to /app/uploads outside of volumes");
     shell.awaits("skep why | xargs", "It writes to /app/uploads, which is in no volume");
@@ -232,13 +231,13 @@ fn only_task_that_fills_the_disk_is_paused_and_keeps_its_files() {
         |start: &str| shell.ok(&format!("$(skep why --format json | grep -o \"skep --node n1 {start} [^']*\")"));
     shell.awaits("skep why hog", "has a paused task");
     follow("cp");
-    shell.prints("cat rescued/photo; rm -r rescued", "cat");
+    shell.prints("cat rescued/photo; rm -r rescued", "a cat");
 
     // The next daemon resumes the task.
     cluster.host(1).stop_daemon();
     shell.ok(&format!("truncate -s 100M $(find {} -xdev -name large)", cluster.host(1).data().display()));
     cluster.host(1).start_daemon_with_slow_elections();
-    shell.awaits("skep exec hog cat /app/uploads/photo", "cat");
+    shell.awaits("skep exec hog cat /app/uploads/photo", "a cat");
 
     shell.ok("skep exec hog fallocate -l 1G /app/uploads/more || true");
     shell.awaits("skep ps --filter status=paused", "hog.1");
