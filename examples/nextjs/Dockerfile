@@ -1,4 +1,4 @@
-FROM node:22-slim AS build
+FROM node:26-slim AS build
 WORKDIR /app
 ENV NEXT_TELEMETRY_DISABLED=1
 COPY package.json package-lock.json ./
@@ -7,7 +7,7 @@ COPY next.config.mjs ./
 COPY app app
 RUN npm run build
 
-FROM node:22-slim
+FROM node:26-slim
 WORKDIR /app
 COPY --from=build --chown=node /app/.next/standalone ./
 COPY --from=build --chown=node /app/.next/static .next/static
