@@ -24,6 +24,10 @@ mod terminal;
 mod test_cluster;
 mod wait;
 
+// Only the tests use it, but Cargo has no optional dev-dependencies.
+#[cfg(feature = "sdk")]
+use bollard as _;
+
 pub use api::{ApiClient, ApiResponse};
 pub use dashboard::open_dashboard;
 pub use distant_link::DistantLink;

@@ -102,7 +102,7 @@ fn kinds_of(path: &str, arg: &clap::Arg) -> &'static [Kind] {
             _ => &[],
         };
     }
-    match (path.strip_prefix("container ").unwrap_or(path), placeholder) {
+    match (path.trim_prefix("container "), placeholder) {
         ("up" | "plan", _) => &[Kind::OwnService],
         ("why", _) => &[Kind::OwnService, Kind::Service, Kind::Node],
         ("exec" | "logs" | "restart" | "start" | "stats" | "stop" | "top", _) | ("port-forward", "NAME") => {

@@ -252,7 +252,7 @@ fn assess(name: &str, service: &Service, tasks: &[&Task], options: &WaitArgs) ->
             .map(|task| &task.status.error)
             .find(|error| !error.is_empty())
             // While no new task is starting, the update's message explains the delay.
-            .or_else(|| Some(&update.message).filter(|_| is_updating && (current.is_empty() || is_stuck)))
+            .or_else(|| (is_updating && (current.is_empty() || is_stuck)).then_some(&update.message))
             .cloned()
             .unwrap_or_default(),
         failures: describe(service, &failed),
@@ -266,7 +266,7 @@ fn finished(spec: &TaskSpec, current: &[&Task]) -> u64 {
         return 0;
     }
     // The tasks of a global service have no slot number, and differ by their node.
-    let slot = |task: &&Task| (task.slot, Some(task.node_id.clone()).filter(|_| task.slot == 0));
+    let slot = |task: &&Task| (task.slot, (task.slot == 0).then(|| task.node_id.clone()));
     let live: BTreeSet<_> = current.iter().filter(|task| should_run(task)).map(slot).collect();
     let slots: BTreeSet<_> = current.iter().filter(|task| task.status.state == TaskState::Complete).map(slot).collect();
     slots.difference(&live).count() as u64

@@ -61,7 +61,7 @@ fn add(root: &Path, name: PathBuf, rules: &IgnoreRules, entries: &mut Vec<TreeEn
     if is_excluded && !rules.may_include_below(&name) {
         return Ok(());
     }
-    let (path, metadata) = match name.as_os_str().is_empty() {
+    let (path, metadata) = match name.is_empty() {
         true => (root.to_owned(), fs::metadata(root)),
         false => (root.join(&name), fs::symlink_metadata(root.join(&name))),
     };

@@ -25,7 +25,7 @@ use rtnetlink::packet_route::link::{InfoData, InfoVeth};
 use rtnetlink::packet_route::neighbour::NeighbourState;
 use rtnetlink::packet_route::route::RouteMessage;
 use rtnetlink::packet_route::rule::RuleAction;
-use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
+use rtnetlink::{Handle, LinkUnspec, LinkVeth, NeighbourMessageBuilder, RouteMessageBuilder, RuleMessageBuilder};
 use skep_host_net::host_link::{
     HostLink, MESH_HOST_ADDRESS, MESH_HOST_ADDRESS_V6, MESH_PREFIX_LEN, MESH_PREFIX_LEN_V6, ensure_sysctl,
 };
@@ -124,14 +124,14 @@ impl KernelNetwork {
     pub(crate) async fn remove(netns: &Path) -> io::Result<()> {
         let host = Netlink::open()?;
         if let Some(index) = link_index(host.handle(), MESH_DEVICE).await {
-            host.handle().link().del(index).execute().await.map_err(io::Error::other)?;
+            host.handle().link().del_ifindex(index).execute().await.map_err(io::Error::other)?;
         }
         // Delete the VXLAN device explicitly. The kernel deletes namespaces in the background, and
         // until then the old device would conflict with a new one.
         if let Ok(overlay) = Netns::open(netns) {
             let overlay = Netlink::open_in(&overlay).await?;
             if let Some(index) = link_index(overlay.handle(), vxlan::DEVICE).await {
-                overlay.handle().link().del(index).execute().await.map_err(io::Error::other)?;
+                overlay.handle().link().del_ifindex(index).execute().await.map_err(io::Error::other)?;
             }
         }
         Netns::remove(netns)
@@ -167,9 +167,10 @@ impl KernelNetwork {
     }
 
     async fn configure_tunnel_device(&self, handle: &Handle, tunnel_device: u32) -> Result<(), rtnetlink::Error> {
-        let link = LinkUnspec::new_with_index(tunnel_device).address(mac(THIS_NODE).to_vec()).mtu(self.mtu_bytes).up();
+        let link =
+            LinkUnspec::new_with_ifindex(tunnel_device).address(mac(THIS_NODE).to_vec()).mtu(self.mtu_bytes).up();
         handle.link().set(link.build()).execute().await?;
-        ignore_already_exists(handle.address().add(tunnel_device, NODE_ADDRESS.into(), 32).execute().await)?;
+        ignore_already_exists(handle.address().add_ip(tunnel_device, NODE_ADDRESS.into(), 32).execute().await)?;
         add_neighbour(handle, tunnel_device, BY_ADDRESS).await
     }
 
@@ -188,13 +189,7 @@ impl KernelNetwork {
             add_return_route(handle, tunnel_device, index, index.into()).await.map_err(io::Error::other)?;
         }
         for &subnet in subnets.difference(&self.subnets) {
-            handle
-                .route()
-                .add(subnet_route(tunnel_device, subnet))
-                .replace()
-                .execute()
-                .await
-                .map_err(io::Error::other)?;
+            handle.route().replace(subnet_route(tunnel_device, subnet)).execute().await.map_err(io::Error::other)?;
         }
         for &subnet in self.subnets.difference(&subnets) {
             // Ignore errors: a leftover route is harmless, and the kernel deletes it with the
@@ -239,18 +234,19 @@ impl KernelNetwork {
 /// Creates the veth pair between the overlay namespace and the host's.
 async fn connect_namespaces(host: &Netlink, overlay: &Netlink, netns: &Netns) -> Result<(), rtnetlink::Error> {
     if let Some(stale) = link_index(host.handle(), MESH_DEVICE).await {
-        host.handle().link().del(stale).execute().await?;
+        host.handle().link().del_ifindex(stale).execute().await?;
     }
     let peer = LinkUnspec::new_with_name(UPLINK).setns_by_fd(netns.as_raw_fd());
-    let pair = LinkVeth::new(MESH_DEVICE, UPLINK).set_info_data(InfoData::Veth(InfoVeth::Peer(peer.build()))).up();
+    let pair =
+        LinkVeth::new(MESH_DEVICE, UPLINK).set_info_data(InfoData::Veth(vec![InfoVeth::Peer(peer.build())])).up();
     host.handle().link().add(pair.build()).execute().await?;
     let handle = overlay.handle();
     let uplink = link_index(handle, UPLINK).await.ok_or(rtnetlink::Error::RequestFailed)?;
     for index in [LOOPBACK_INDEX, uplink] {
-        handle.link().set(LinkUnspec::new_with_index(index).up().build()).execute().await?;
+        handle.link().set(LinkUnspec::new_with_ifindex(index).up().build()).execute().await?;
     }
-    handle.address().add(uplink, OVERLAY_ADDRESS.into(), MESH_PREFIX_LEN).execute().await?;
-    handle.route().add(RouteMessageBuilder::<Ipv4Addr>::new().gateway(MESH_HOST_ADDRESS).build()).execute().await
+    handle.address().add_ip(uplink, OVERLAY_ADDRESS.into(), MESH_PREFIX_LEN).execute().await?;
+    handle.route().add(RouteMessageBuilder::<Ipv4Addr>::new_static().gateway(MESH_HOST_ADDRESS).build()).execute().await
 }
 
 /// Adds the IPv6 address and the default route of the overlay namespace. An existing namespace may lack them.
@@ -261,8 +257,8 @@ async fn configure_uplink_v6(overlay: &Netlink, netns: &Netns) -> io::Result<()>
         let handle = overlay.handle();
         let index = link_index(handle, UPLINK).await.ok_or(rtnetlink::Error::RequestFailed)?;
         add_ipv6_address(handle, index, OVERLAY_ADDRESS_V6, Ipv6Prefix::WithRoute(MESH_PREFIX_LEN_V6)).await?;
-        let out = RouteMessageBuilder::<Ipv6Addr>::new().gateway(MESH_HOST_ADDRESS_V6).build();
-        handle.route().add(out).replace().execute().await
+        let out = RouteMessageBuilder::<Ipv6Addr>::new_static().gateway(MESH_HOST_ADDRESS_V6).build();
+        handle.route().replace(out).execute().await
     };
     add.await.map_err(io::Error::other)
 }
@@ -271,13 +267,13 @@ async fn configure_uplink_v6(overlay: &Netlink, netns: &Netns) -> io::Result<()>
 /// device chooses the destination node for each packet.
 fn subnet_route(tunnel_device: u32, subnet: IpSubnet) -> RouteMessage {
     match subnet {
-        IpSubnet::V4(subnet) => RouteMessageBuilder::<Ipv4Addr>::new()
+        IpSubnet::V4(subnet) => RouteMessageBuilder::<Ipv4Addr>::new_static()
             .destination_prefix(subnet.base(), subnet.prefix_len())
             .gateway(next_hop(BY_ADDRESS))
             .output_interface(tunnel_device)
             .onlink()
             .build(),
-        IpSubnet::V6(subnet) => RouteMessageBuilder::<Ipv6Addr>::new()
+        IpSubnet::V6(subnet) => RouteMessageBuilder::<Ipv6Addr>::new_static()
             .destination_prefix(subnet.base(), subnet.prefix_len())
             .gateway(next_hop_v6(BY_ADDRESS))
             .output_interface(tunnel_device)
@@ -290,25 +286,29 @@ fn subnet_route(tunnel_device: u32, subnet: IpSubnet) -> RouteMessage {
 /// replies return the same way as their requests came.
 async fn add_return_route(handle: &Handle, device: u32, index: PeerIndex, mark: u32) -> Result<(), rtnetlink::Error> {
     let table = TABLE_BASE + mark;
-    let route = RouteMessageBuilder::<Ipv4Addr>::new().gateway(next_hop(index)).output_interface(device).onlink();
-    handle.route().add(route.table_id(table).build()).replace().execute().await?;
-    let rule = handle.rule().add().v4().fw_mark(mark).table_id(table).priority(RULE_PRIORITY);
-    ignore_already_exists(rule.action(RuleAction::ToTable).execute().await)?;
+    let route =
+        RouteMessageBuilder::<Ipv4Addr>::new_static().gateway(next_hop(index)).output_interface(device).onlink();
+    handle.route().replace(route.table_id(table).build()).execute().await?;
+    let rule = RuleMessageBuilder::<Ipv4Addr>::new().fw_mark(mark).table_id(table).priority(RULE_PRIORITY);
+    ignore_already_exists(handle.rule().add(rule.action(RuleAction::ToTable).build()).execute().await)?;
     if !has_ipv6() {
         return Ok(());
     }
-    let route =
-        RouteMessageBuilder::<Ipv6Addr>::new().gateway(next_hop_v6(index)).output_interface(device).table_id(table);
-    handle.route().add(route.build()).replace().execute().await?;
-    let rule = handle.rule().add().v6().fw_mark(mark).table_id(table).priority(RULE_PRIORITY);
-    ignore_already_exists(rule.action(RuleAction::ToTable).execute().await)
+    let route = RouteMessageBuilder::<Ipv6Addr>::new_static()
+        .gateway(next_hop_v6(index))
+        .output_interface(device)
+        .table_id(table);
+    handle.route().replace(route.build()).execute().await?;
+    let rule = RuleMessageBuilder::<Ipv6Addr>::new().fw_mark(mark).table_id(table).priority(RULE_PRIORITY);
+    ignore_already_exists(handle.rule().add(rule.action(RuleAction::ToTable).build()).execute().await)
 }
 
 async fn add_neighbour(handle: &Handle, tunnel_device: u32, index: PeerIndex) -> Result<(), rtnetlink::Error> {
     let v6 = has_ipv6().then(|| next_hop_v6(index).into());
     for hop in [Some(next_hop(index).into()), v6].into_iter().flatten() {
-        let add = handle.neighbours().add(tunnel_device, hop).link_layer_address(&mac(index));
-        add.state(NeighbourState::Permanent).replace().execute().await?;
+        let entry =
+            NeighbourMessageBuilder::new().ifindex(tunnel_device).destination(hop).link_layer_address(&mac(index));
+        handle.neighbour().replace(entry.state(NeighbourState::Permanent).build()).execute().await?;
     }
     Ok(())
 }

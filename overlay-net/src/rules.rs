@@ -408,6 +408,8 @@ pub(crate) fn host_table(family: Family) -> Table {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -424,7 +426,7 @@ mod tests {
         for family in [Family::V4, Family::V6] {
             let rules = overlay_table(family).to_string();
             let egress: Vec<_> = rules.lines().filter(|rule| rule.contains("@egress_subnets")).collect();
-            assert!(matches!(egress[..], [rule] if rule.contains("iifname \"skv*\"")), "{rules}");
+            assert_matches!(egress[..], [rule] if rule.contains("iifname \"skv*\""), "{rules}");
         }
     }
 }

@@ -33,7 +33,7 @@ impl Cipher {
     pub fn seal(&self, context: &[u8], plain: &[u8]) -> Vec<u8> {
         let nonce: [u8; NONCE_LEN] = rand::random();
         let payload = Payload { msg: plain, aad: context };
-        let sealed = self.0.encrypt(XNonce::from_slice(&nonce), payload).expect("the cipher allows 256 GB");
+        let sealed = self.0.encrypt(&XNonce::from(nonce), payload).expect("the cipher allows 256 GB");
         [nonce.as_slice(), &sealed].concat()
     }
 
@@ -41,8 +41,8 @@ impl Cipher {
     /// the key or the context is wrong.
     #[must_use]
     pub fn open(&self, context: &[u8], sealed: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
-        let (nonce, body) = sealed.split_at_checked(NONCE_LEN)?;
+        let (nonce, body) = sealed.split_first_chunk::<NONCE_LEN>()?;
         let payload = Payload { msg: body, aad: context };
-        self.0.decrypt(XNonce::from_slice(nonce), payload).ok().map(Zeroizing::new)
+        self.0.decrypt(&XNonce::from(*nonce), payload).ok().map(Zeroizing::new)
     }
 }

@@ -100,6 +100,8 @@ impl FromStr for JoinToken {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -123,7 +125,7 @@ mod tests {
         assert_eq!(high.parse::<JoinToken>().unwrap_err(), JoinTokenError::Malformed);
         let separated = format!("SWMTKN-1-{:0>50}-{:0>25}", "1_0", "1_0");
         assert_eq!(separated.parse::<JoinToken>().unwrap_err(), JoinTokenError::Malformed);
-        assert!(matches!("SWMTKN-2-1-a-b".parse::<JoinToken>(), Err(JoinTokenError::Version(_))));
+        assert_matches!("SWMTKN-2-1-a-b".parse::<JoinToken>(), Err(JoinTokenError::Version(_)));
     }
 
     #[test]

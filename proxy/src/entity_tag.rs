@@ -20,7 +20,7 @@ pub(crate) fn mark_compressed(response: &mut HeaderMap) {
 }
 
 fn compressed_tag(response: &HeaderMap) -> Option<HeaderValue> {
-    let text = response.get(ETAG)?.as_bytes().strip_prefix(b"\"")?.strip_suffix(b"\"")?;
+    let text = response.get(ETAG)?.as_bytes().strip_circumfix(b"\"", b"\"")?;
     HeaderValue::from_bytes(&[b"\"", text, SUFFIX].concat()).ok()
 }
 

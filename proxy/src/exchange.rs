@@ -305,7 +305,7 @@ impl Exchange<'_> {
         }
         headers.insert(FORWARDED_PREFIX, header_value(prefix.clone())?);
         let rest = &whole.as_str()[prefix.len()..];
-        format!("/{}", rest.strip_prefix('/').unwrap_or(rest)).try_into().map_err(|_| StatusCode::BAD_REQUEST)
+        format!("/{}", rest.trim_prefix('/')).try_into().map_err(|_| StatusCode::BAD_REQUEST)
     }
 
     /// Changes a request for a task whose version has other settings.

@@ -57,7 +57,7 @@ impl Listeners {
             return Err(unexpected());
         }
         for socket in [&http, &https, &control] {
-            socket.is_listener()?.then_some(()).ok_or_else(unexpected)?;
+            socket.is_listener()?.ok_or_else(unexpected)?;
             socket.set_nonblocking(true)?;
         }
         Ok(Self { http, https, control })

@@ -81,6 +81,7 @@ impl TaskConnection {
     }
 
     /// Sends a request. The error contains the request if no part of it was sent.
+    #[expect(clippy::result_large_err, reason = "hyper defines the error")]
     pub(crate) fn send(
         &mut self,
         request: Request<RequestBody>,

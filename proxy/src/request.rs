@@ -1,6 +1,5 @@
 //! Validates a request, finds its route, and records its response.
 
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -87,10 +86,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    pub(crate) async fn handle(
-        self: Arc<Self>,
-        request: Request<Incoming>,
-    ) -> Result<Response<ResponseBody>, Infallible> {
+    pub(crate) async fn handle(self: Arc<Self>, request: Request<Incoming>) -> Result<Response<ResponseBody>, !> {
         let started = Instant::now();
         let (mut head, body) = request.into_parts();
         let has_body = !body.is_end_stream();

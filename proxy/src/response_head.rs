@@ -90,7 +90,7 @@ fn next_line<'a>(text: &mut &'a [u8]) -> Option<&'a [u8]> {
     let end = text.iter().position(|&byte| byte == b'\n')?;
     let line = &text[..end];
     *text = &text[end + 1..];
-    Some(line.strip_suffix(b"\r").unwrap_or(line))
+    Some(line.trim_suffix(b"\r"))
 }
 
 /// Returns the value of `line` if it is the header `Transfer-Encoding`.

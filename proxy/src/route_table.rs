@@ -68,8 +68,8 @@ pub(crate) fn host_name(authority: &str) -> Option<Cow<'_, str>> {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
         Some(_) | None => authority,
     };
-    let name = name.strip_suffix('.').unwrap_or(name);
-    let is_valid = match name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+    let name = name.trim_suffix('.');
+    let is_valid = match name.strip_circumfix('[', ']') {
         Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
         None => !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte)),
     };

@@ -1,7 +1,6 @@
 //! The life of a proxy: waits for the first configuration, accepts connections, answers the daemon,
 //! and drains once a successor has taken over.
 
-use std::convert::Infallible;
 use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
 use std::sync::Arc;
@@ -138,7 +137,7 @@ async fn accept_clients(
     is_tls: bool,
     http: &Arc<HttpServer>,
     threads: &[Handle],
-) -> Infallible {
+) -> ! {
     let mut thread = 0;
     loop {
         let (socket, address) = accept(listener).await;
@@ -150,7 +149,7 @@ async fn accept_clients(
     }
 }
 
-async fn close_idle_connections(state: &SharedState) -> Infallible {
+async fn close_idle_connections(state: &SharedState) -> ! {
     loop {
         sleep(POOL_CHECK_INTERVAL).await;
         state.close_idle_connections();
@@ -162,7 +161,7 @@ async fn accept_commands(
     state: &Arc<SharedState>,
     threads: &Arc<[Handle]>,
     listeners: &Arc<Listeners>,
-) -> Infallible {
+) -> ! {
     loop {
         let (socket, _) = accept(listener).await;
         // The other side reports errors. It may also connect just to see whether the proxy runs.

@@ -4,6 +4,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Command;
@@ -173,7 +174,7 @@ async fn acknowledged_writes_survive_the_loss_of_the_leader() {
     second.propose(&create_secret(2)).await.unwrap();
 
     // Without a majority, neither linearizable reads nor writes are possible.
-    assert!(matches!(first.read_index().await, Err(ProposeError::NotLeader { .. } | ProposeError::TimedOut(_))));
+    assert_matches!(first.read_index().await, Err(ProposeError::NotLeader { .. } | ProposeError::TimedOut(_)));
     swarm.set_disconnected(lost, false);
     let caught_up = swarm.store(lost);
     let index = second.read_index().await.unwrap();
@@ -320,7 +321,7 @@ async fn leadership_is_transferred_on_request() {
     let leader = swarm.leader(&[1, 2, 3]).await;
     assert!(leader.transfer_leadership(LIMIT).await);
     assert!(!leader.leadership().borrow().is_leader);
-    assert!(matches!(leader.propose(&create_secret(1)).await, Err(ProposeError::NotLeader { .. })));
+    assert_matches!(leader.propose(&create_secret(1)).await, Err(ProposeError::NotLeader { .. }));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -536,7 +537,7 @@ async fn unreachable_manager_does_not_become_a_voter_and_can_be_removed() {
     swarm.start(1).await.initialize("m1").await.unwrap();
     let leader = swarm.leader(&[1]).await;
     let added = tokio::time::timeout(LIMIT, leader.add_member(2, "unreachable")).await.unwrap();
-    assert!(matches!(added, Err(AddMemberError::NotCaughtUp { .. })), "{added:?}");
+    assert_matches!(added, Err(AddMemberError::NotCaughtUp { .. }));
     assert_eq!((leader.voters(), leader.members().len()), ([1].into(), 2));
     leader.remove_member(2).await.unwrap();
     // This needs the quorum, and gives openraft time to publish the new members.
@@ -609,7 +610,7 @@ async fn store_is_recovered_if_only_its_backup_is_left() {
     std::fs::copy(dir.path().join("m1/backup"), config.dir.join("backup")).unwrap();
     let peers = Arc::new(TestNetwork { from: "restored".into(), shared: Arc::default() });
     let refused = Store::open(config.clone(), peers.clone()).await.unwrap_err();
-    assert!(matches!(refused, skep_raft_store::OpenError::Unusable { .. }), "{refused}");
+    assert_matches!(refused, skep_raft_store::OpenError::Unusable { .. }, "{refused}");
     let no_change = Box::new(|_: &_| Transaction::new(Timestamp::from_nanos(1)));
     let restored = Store::open_for_recovery(config, peers, "alone", no_change).await.unwrap();
     assert_eq!(restored.view().secrets.len(), 1);

@@ -104,10 +104,8 @@ impl Volumes {
     fn why_unusable(&self, mount: &Mount) -> Option<String> {
         let mut reasons = BTreeSet::new();
         for view in self.0.values().filter(|view| view.volume.matches_source(&mount.source)) {
-            match view.rejection(mount.read_only).or_else(|| view.driver_error()) {
-                Some(reason) => reasons.insert(reason),
-                None => return None,
-            };
+            let reason = view.rejection(mount.read_only).or_else(|| view.driver_error())?;
+            reasons.insert(reason);
         }
         if reasons.is_empty() {
             return Some(match mount.source.strip_prefix(GROUP_PREFIX) {

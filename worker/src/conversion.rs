@@ -499,6 +499,7 @@ pub fn health_check(service: Option<&HealthConfig>, image: Option<&HealthConfig>
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::sync::Arc;
 
     use skep_model::units::ByteSize;
@@ -646,7 +647,7 @@ mod tests {
         for (kind, want) in [(MountKind::Cluster, "/mounted/volume"), (MountKind::Bind, "/source")] {
             let mount = Mount { kind, source: "/source".into(), target: "/data".into(), ..Mount::default() };
             let source = convert(|spec| spec.container.mounts = vec![mount]).mounts.remove(0).source;
-            assert!(matches!(&source, MountSource::Bind { path, .. } if path == want), "{source:?}");
+            assert_matches!(&source, MountSource::Bind { path, .. } if path == want);
         }
     }
 

@@ -67,11 +67,7 @@ struct Holder {
 
 impl Holder {
     /// Holds the address whenever this node may. Only returns if that fails.
-    async fn run(
-        &mut self,
-        leases: &Leases,
-        problem: &watch::Sender<Option<String>>,
-    ) -> io::Result<std::convert::Infallible> {
+    async fn run(&mut self, leases: &Leases, problem: &watch::Sender<Option<String>>) -> io::Result<!> {
         let netlink = Netlink::open()?;
         let uplink = Uplink::find(netlink.handle(), self.address).await?;
         let arp = ArpSocket::open(&uplink)?;

@@ -11,7 +11,6 @@ mod writers;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::convert::Infallible;
 use std::fmt;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -219,7 +218,7 @@ impl VolumeWork {
         ListedWork { context, client, result: None, is_reported: false }
     }
 
-    async fn forward_pause_reports(&self, context: &WorkContext) -> Infallible {
+    async fn forward_pause_reports(&self, context: &WorkContext) -> ! {
         let mut reports = context.pause.report.subscribe();
         loop {
             let pause_report = *reports.borrow_and_update();
@@ -321,7 +320,7 @@ impl VolumeWork {
     }
 }
 
-async fn stay_reachable(context: &WorkContext, client: Option<&Peer>) -> Infallible {
+async fn stay_reachable(context: &WorkContext, client: Option<&Peer>) -> ! {
     match client {
         Some(client) => context.peers.stay_reachable(client).await,
         None => std::future::pending().await,

@@ -123,7 +123,7 @@ async fn await_message(cluster: &Cluster, inbox: &Inbox, is_open: bool) -> Resul
     cause_faults(cluster).await?;
     tokio::time::sleep(Duration::from_secs(3)).await;
     let is_right = inbox.counts() == counts && counts[0] > 0 && (counts[1] == 0) == is_open;
-    is_right.then_some(()).ok_or_else(|| format!("wrong numbers of alerts: {counts:?}, and later {:?}", inbox.counts()))
+    is_right.ok_or_else(|| format!("wrong numbers of alerts: {counts:?}, and later {:?}", inbox.counts()))
 }
 
 async fn cause_faults(cluster: &Cluster) -> Result<(), String> {

@@ -210,7 +210,7 @@ mod tests {
                 let mut node = tables.nodes.iter().next().unwrap().as_ref().clone();
                 node.status.state = NodeState::Down;
                 transaction.update(node);
-                Ok::<_, std::convert::Infallible>((transaction, ()))
+                Ok::<_, !>((transaction, ()))
             });
             update.await.unwrap();
             cluster.recover().await

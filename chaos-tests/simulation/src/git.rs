@@ -63,7 +63,7 @@ async fn push_and_check(cluster: &Cluster, repository: &Repository) -> Result<u6
     execute(Command::Preview { application: NAME.into(), command: PreviewCommand::Configure(settings) }).await?;
 
     let pushes = async {
-        for number in 1.. {
+        for number in 1..u32::MAX {
             push("main", Some(number));
             push("next", rand::random_ratio(3, 4).then_some(number));
             sleep(Duration::from_millis(rand::random_range(100..4000))).await;

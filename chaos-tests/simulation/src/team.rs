@@ -81,7 +81,7 @@ async fn work(cluster: &Cluster) -> Result<u64, String> {
 }
 
 /// Sends random commands to random managers.
-async fn operate(cluster: &Cluster, project: Project) -> std::convert::Infallible {
+async fn operate(cluster: &Cluster, project: Project) -> ! {
     loop {
         sleep(Duration::from_millis(rand::random_range(PAUSE_MILLIS))).await;
         let Some((manager, killed)) = cluster.hosts[rand::random_range(0..cluster.hosts.len())].manager() else {

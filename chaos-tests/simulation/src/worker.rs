@@ -90,7 +90,7 @@ impl Worker {
     /// Keeps a session with the leader until the process ends.
     pub(crate) async fn run(mut self) {
         let mut next = None;
-        for attempt in 0.. {
+        for attempt in 0..usize::MAX {
             let target = next.take().unwrap_or_else(|| self.managers[attempt % self.managers.len()].clone());
             next = self.session(&target).await.ok().flatten().filter(|leader| !leader.is_empty());
             tokio::time::sleep(RETRY_DELAY).await;

@@ -1,6 +1,8 @@
 //! Validates the daemon's responses against the schema of the Engine API.
 //! [`ApiClient`](skep_chaos_tests::Api) checks each response.
 
+use std::assert_matches;
+
 use serde_json::{Value, json};
 use skep_chaos_tests::{ApiClient, LIMIT, SecurityFixture, TestCluster, require_root, wait_until};
 
@@ -16,7 +18,7 @@ fn get(api: &mut ApiClient, path: &str) -> Value {
 #[track_caller]
 fn post(api: &mut ApiClient, path: &str, body: &Value) -> String {
     let answer = api.post(path, body).unwrap();
-    assert!(matches!(answer.status, 200..=204), "{path}: {answer:?}");
+    assert_matches!(answer.status, 200..=204, "{path}: {answer:?}");
     let id = ["Id", "ID", "Name"].iter().find_map(|key| answer.body[key].as_str());
     id.unwrap_or_default().to_owned()
 }

@@ -4,6 +4,7 @@
 //! certificate or one from another swarm, and nodes that were removed or demoted. Other tests limit
 //! the resources that rejected peers can use.
 
+use std::assert_matches;
 use std::future::Future;
 use std::io::Read as _;
 use std::net::{SocketAddr, TcpStream};
@@ -282,10 +283,11 @@ fn node_cannot_announce_the_tunnel_key_of_another_node() {
         let hello = Hello { description: encoding::encode(&description), bulk_port: 7946 };
         run_on(cluster.host(3), first_response(Some(identity.clone()), worker_message::Kind::Hello(hello)))
     };
-    assert!(matches!(announce(&victim), Ok(manager_message::Kind::Welcome(_))));
+    assert_matches!(announce(&victim), Ok(manager_message::Kind::Welcome(_)));
     assert_eq!(announce(&attacker).unwrap_err().code(), Code::InvalidArgument);
-    assert!(
-        matches!(announce(&victim), Ok(manager_message::Kind::Welcome(_))),
+    assert_matches!(
+        announce(&victim),
+        Ok(manager_message::Kind::Welcome(_)),
         "the owner of the key can still announce it"
     );
 }

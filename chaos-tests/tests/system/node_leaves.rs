@@ -1,5 +1,6 @@
 //! Tests what clients see when a node is drained, and when it dies.
 
+use std::assert_matches;
 use std::io::{BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
 
@@ -161,7 +162,7 @@ fn connections_of_a_replaced_task_are_reset_once_its_node_is_silent() {
     worker.power().off();
     for (path, mut stream) in streams {
         let end = stream.read(&mut [0]).map_err(|error| error.kind());
-        assert!(matches!(end, Ok(0) | Err(ErrorKind::ConnectionReset)), "through {path}: {end:?}");
+        assert_matches!(end, Ok(0) | Err(ErrorKind::ConnectionReset), "through {path}: {end:?}");
     }
     wait_until("the database ends the task's session", LIMIT, || (sessions().trim() == "0", sessions()));
 }

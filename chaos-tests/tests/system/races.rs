@@ -1,5 +1,6 @@
 //! Tests requests that race with the removal or the exit of their container.
 
+use std::assert_matches;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -42,7 +43,7 @@ fn requests_during_a_removal_leave_no_files() {
                 assert_eq!(removal.join().unwrap().status, 204, "{request}");
                 response.unwrap()
             });
-            assert!(matches!(response.status, 200 | 204 | 404), "{request}: {response:?}");
+            assert_matches!(response.status, 200 | 204 | 404, "{request}: {response:?}");
             for dir in [host.data(), host.dir().join("run")] {
                 let containers = dir.join("containers");
                 assert!(containers.is_dir() && !containers.join(&id).exists(), "{request}: {}", dir.display());
@@ -69,7 +70,7 @@ fn requests_during_an_exit_cause_no_internal_errors() {
                 api.post(&format!("{path}/update"), &json!({"CpuShares": 512})).unwrap(),
                 api.get(&format!("{path}/top")).unwrap(),
             ] {
-                assert!(matches!(response.status, 200 | 204 | 409), "{response:?}");
+                assert_matches!(response.status, 200 | 204 | 409, "{response:?}");
             }
         }
         assert_eq!(api.delete(&format!("{path}?force=1")).unwrap().status, 204);
@@ -100,7 +101,7 @@ fn exec_during_an_exit_reports_that_the_container_has_stopped() {
             }
         };
         // 404 is also correct: when a container exits, the engine deletes its unstarted execs.
-        assert!(matches!(refused.status, 404 | 409), "{refused:?}");
+        assert_matches!(refused.status, 404 | 409, "{refused:?}");
         assert_eq!(api.post(&format!("{path}/wait"), &Value::Null).unwrap().status, 200);
     }
 }

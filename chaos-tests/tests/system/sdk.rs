@@ -2,6 +2,7 @@
 //!
 //! Bollard parses each Engine API response into a Rust type, so it detects malformed responses.
 
+use std::assert_matches;
 use std::collections::HashMap;
 
 use bollard::container::LogOutput;
@@ -88,7 +89,7 @@ fn bollard_runs_containers_and_attaches_to_their_streams() {
         attached.input.shutdown().await.unwrap();
         assert_eq!(text(attached.output).await, "received one\nreceived two\nend\n");
         let exit = docker.wait_container("reader", None).next().await.unwrap();
-        assert!(matches!(exit, Err(bollard::errors::Error::DockerContainerWaitError { code: 3, .. })), "{exit:?}");
+        assert_matches!(exit, Err(bollard::errors::Error::DockerContainerWaitError { code: 3, .. }));
         let logs = query::LogsOptionsBuilder::default().stdout(true).stderr(true).tail("2").build();
         assert_eq!(text(docker.logs("reader", Some(logs))).await, "received two\nend\n");
         let inspected = docker.inspect_container("reader", None).await.unwrap();
@@ -175,12 +176,13 @@ fn bollard_manages_images_volumes_and_networks() {
         let output: Vec<_> =
             docker.build_image(build, None, Some(body_full(context.into()))).try_collect().await.unwrap();
         assert!(output.iter().any(|line| line.stream.as_ref().is_some_and(|text| text.contains("Successfully built"))));
-        assert!(docker.inspect_image("built:1").await.unwrap().size.unwrap() > 0);
+        assert!(docker.inspect_image("built:1", None::<query::InspectImageOptions>).await.unwrap().size.unwrap() > 0);
         assert!(!docker.image_history("built:1").await.unwrap().is_empty());
         let tag = query::TagImageOptionsBuilder::default().repo("other").tag("2").build();
         docker.tag_image("built:1", Some(tag)).await.unwrap();
         assert_eq!(docker.list_images(None::<query::ListImagesOptions>).await.unwrap().len(), 2);
-        let saved: Vec<_> = docker.export_image("built:1").try_collect().await.unwrap();
+        let saved: Vec<_> =
+            docker.export_image("built:1", None::<query::ExportImageOptions>).try_collect().await.unwrap();
         docker.remove_image("other:2", None::<query::RemoveImageOptions>, None).await.unwrap();
         docker.remove_image("built:1", None::<query::RemoveImageOptions>, None).await.unwrap();
         let load = query::ImportImageOptionsBuilder::default().build();
@@ -218,8 +220,9 @@ fn bollard_manages_images_volumes_and_networks() {
         docker.remove_network("back").await.unwrap();
         docker.remove_volume("kept", None::<query::RemoveVolumeOptions>).await.unwrap();
         let missing = docker.inspect_container("web", None).await.unwrap_err();
-        assert!(
-            matches!(missing, bollard::errors::Error::DockerResponseServerError { status_code: 404, .. }),
+        assert_matches!(
+            missing,
+            bollard::errors::Error::DockerResponseServerError { status_code: 404, .. },
             "{missing}"
         );
     });

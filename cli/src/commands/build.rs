@@ -198,7 +198,7 @@ fn query(args: &BuildArgs) -> anyhow::Result<String> {
         args.squash,
     );
     let number = |name: &str, number: Option<String>| number.map(|number| (name.to_owned(), number));
-    let text = |name: &str, text: &String| Some((name.to_owned(), text.clone())).filter(|_| !text.is_empty());
+    let text = |name: &str, text: &String| (!text.is_empty()).then(|| (name.to_owned(), text.clone()));
     // Serializing a list of strings cannot fail.
     let json = |list: &[String]| serde_json::to_string(list).unwrap_or_default();
     let list = |name: &str, list: &[String]| (!list.is_empty()).then(|| (name.to_owned(), json(list)));

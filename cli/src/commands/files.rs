@@ -203,7 +203,7 @@ async fn copy_in(client: &Client, args: &CopyArgs, source: &str, name: &str, pat
 fn pack_renamed(source: &str, path: &str, args: &CopyArgs) -> anyhow::Result<(String, Body)> {
     let path = Path::new(path);
     let name = path.file_name().with_context(|| format!("{} has no file name", path.display()))?;
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or_else(|| Path::new("/"));
+    let dir = path.parent().filter(|dir| !dir.is_empty()).unwrap_or_else(|| Path::new("/"));
     Ok((dir.display().to_string(), pack(source, &name.to_string_lossy(), args.follow_link)?))
 }
 

@@ -206,7 +206,7 @@ impl LineFormat {
         let time = if self.has_times { format!("{} ", line.time) } else { String::new() };
         let details = if line.details.is_empty() { String::new() } else { format!("{} ", line.details) };
         let omission = if line.follows_omission && !is_first { "--\n" } else { "" };
-        format!("{omission}{prefix} {time}{details}{}\n", line.text.strip_suffix('\n').unwrap_or(&line.text))
+        format!("{omission}{prefix} {time}{details}{}\n", line.text.trim_suffix('\n'))
     }
 }
 

@@ -93,7 +93,7 @@ pub(super) async fn run(client: &Client, args: SealArgs) -> anyhow::Result<()> {
         anyhow::ensure!(!old.is_empty(), "{path} has no sealed value{REDIRECTION_HINT}");
         let new = seal(old.iter().map(|&word| word.into()).collect()).await?.values;
         let changed = old.iter().zip(new).fold(text.clone(), |text, (old, new)| text.replace(old, &new));
-        vec![changed.strip_suffix('\n').unwrap_or(&changed).to_owned()]
+        vec![changed.trim_suffix('\n').to_owned()]
     } else {
         seal(vec![read_value(args.file.as_deref().unwrap_or("-"))?]).await?.values
     };

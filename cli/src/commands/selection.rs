@@ -233,8 +233,7 @@ impl ProjectSelectionArgs {
         if self.git_commit.is_some() {
             let paths =
                 loaded.files.iter().chain(sources.env_files()).chain(&project.files).filter(|path| path.exists());
-            let names: BTreeSet<_> =
-                paths.map(|path| path.strip_prefix(&project.dir).unwrap_or(path).to_string_lossy()).collect();
+            let names: BTreeSet<_> = paths.map(|path| path.trim_prefix(&project.dir).to_string_lossy()).collect();
             print_note(format!("Files: {}", Vec::from_iter(names).join(", ")));
         }
         Ok((project, loaded))

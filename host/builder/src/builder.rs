@@ -160,9 +160,8 @@ impl StageBuilder {
             None => name,
         };
         // An admin's base image stays, as with Docker.
-        let recipient = Some(self.plan.rights.recipient(&self.plan.options))
-            .filter(|_| self.plan.rights.is_confined())
-            .unwrap_or_default();
+        let rights = &self.plan.rights;
+        let recipient = if rights.is_confined() { rights.recipient(&self.plan.options) } else { Recipient::default() };
         let image = match self.plan.local_image(name, platform) {
             // An ID names the result of another build, which no registry has.
             Some(image) if is_builtin(name) || image.id.as_str() == name => image,

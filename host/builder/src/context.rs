@@ -84,7 +84,7 @@ impl SourceTree {
     /// Returns whether `path` is excluded from a copy of `source`.
     pub(crate) fn is_excluded(&self, source: &Path, path: &Path) -> bool {
         let relative = match path.strip_prefix(source) {
-            Ok(below) if below.as_os_str().is_empty() => path.file_name().map(Path::new).unwrap_or(below),
+            Ok(below) if below.is_empty() => path.file_name().map(Path::new).unwrap_or(below),
             Ok(below) => below,
             Err(_) => path,
         };
@@ -133,7 +133,7 @@ impl SourceTree {
         if !has_wildcard(&text) {
             // A path that .dockerignore excludes counts as missing, unless a `!` pattern might
             // re-include files below the path.
-            let exists = path.as_os_str().is_empty() || root::open_in_root(&self.root, &path).is_ok();
+            let exists = path.is_empty() || root::open_in_root(&self.root, &path).is_ok();
             let is_excluded = self.is_ignored(&path) && !self.ignored.may_include_below(&path);
             return if exists && !is_excluded { Ok(vec![path]) } else { Err(missing(pattern)) };
         }

@@ -117,7 +117,7 @@ impl SourceCopier<'_> {
             Vec::from_iter(inside.ancestors().take_while(|dir| root::open_path_in_root(self.root, dir).is_err()));
         let target = root::ensure_dir(self.root, inside, self.changes.owner)?;
         if let Some(Chmod::Absolute(mode)) = self.changes.mode {
-            for dir in missing.into_iter().filter(|dir| !dir.as_os_str().is_empty()) {
+            for dir in missing.into_iter().filter(|dir| !dir.is_empty()) {
                 root::open_in_root(self.root, dir)?.set_permissions(fs::Permissions::from_mode(mode))?;
             }
         }
@@ -161,7 +161,7 @@ impl SourceCopier<'_> {
         let meta = fs::symlink_metadata(source)?;
         match fs::symlink_metadata(target) {
             Ok(existing) if existing.is_dir() && !meta.is_dir() => {
-                let inside = target.strip_prefix(self.root).unwrap_or(target);
+                let inside = target.trim_prefix(self.root);
                 return Err(io::Error::new(
                     io::ErrorKind::IsADirectory,
                     format!("cannot copy a file over the directory /{}", inside.display()),

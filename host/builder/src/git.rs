@@ -67,7 +67,7 @@ impl GitSource {
     fn set(&mut self, option: &str) -> Result<(), String> {
         let (name, value) = option.split_once('=').unwrap_or((option, "true"));
         let invalid = format!("invalid option {option:?} in the URL of the git repository {}", self.url);
-        let full = |kind: &str| format!("{kind}{}", value.strip_prefix(kind).unwrap_or(value));
+        let full = |kind: &str| format!("{kind}{}", value.trim_prefix(kind));
         let (field, value) = match name {
             "ref" => (&mut self.reference, value.to_owned()),
             "tag" => (&mut self.reference, full("refs/tags/")),

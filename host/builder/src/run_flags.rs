@@ -234,7 +234,7 @@ fn check_keys(kind: &str, pairs: &[(String, &str)]) -> Result<(), String> {
 
 /// Returns the target of a mount, or an error if it is the root directory.
 fn require_below_root(target: String) -> Result<String, String> {
-    if clean(&target).as_os_str().is_empty() {
+    if clean(&target).is_empty() {
         return Err("invalid mount target \"/\": set a target or a WORKDIR below it".into());
     }
     Ok(target)
@@ -263,6 +263,8 @@ pub(super) fn origins(instruction: &Instruction) -> impl Iterator<Item = String>
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use skep_dockerfile::parse;
 
     use super::*;
@@ -279,7 +281,7 @@ mod tests {
         for text in ["Type=Bind,RW=1", "ro=false", "rw=True,id=unused"] {
             assert_eq!(read(text).kind, bind("/", true), "{text}");
         }
-        assert!(matches!(read("type=cache,rw=false").kind, RunMountKind::Cache { read_only: true, .. }));
+        assert_matches!(read("type=cache,rw=false").kind, RunMountKind::Cache { read_only: true, .. });
         assert_eq!(read("type=secret,id=s,ro").target, "/run/secrets/s");
         let RunMountKind::Cache { id, sharing, mode, .. } = read("type=cache,target=/c,sharing=locked,mode=0700").kind
         else {

@@ -93,7 +93,7 @@ impl StageBuilder {
             // Only the mounted files count. For a whole stage or image, the digests of its layers say the same, and are faster.
             let layers = match from.as_str() {
                 "" => None,
-                _ if !clean(source).as_os_str().is_empty() => None,
+                _ if !clean(source).is_empty() => None,
                 from => match self.origin(from).await? {
                     CopyFromLocation::Layers(layers) => Some(layers),
                     CopyFromLocation::Files(_) => None,
@@ -370,7 +370,7 @@ fn create_cache(dir: &Path, (uid, gid): (u32, u32), mode: u32) -> io::Result<()>
 pub(super) fn remove_mount_points(changed: &Path, layers: &[PathBuf], mounts: &[RunMount]) {
     for mount in mounts {
         let mut inside = clean(&mount.target);
-        while !inside.as_os_str().is_empty() {
+        while !inside.is_empty() {
             let below = layers.iter().any(|layer| root::open_in_root(layer, &inside).is_ok());
             // Stop removing parent directories at the first path that exists in a lower layer
             // (`below`), is missing, or is not empty.

@@ -213,7 +213,7 @@ impl FileReceiver {
         let path = PathBuf::from(&stat.path);
         let plain = path.components().all(|part| matches!(part, Component::Normal(_)));
         let parent = path.parent().unwrap_or_else(|| Path::new(""));
-        if !plain || path.as_os_str().is_empty() || !self.dirs.contains(parent) {
+        if !plain || path.is_empty() || !self.dirs.contains(parent) {
             return Err(invalid(format!("{:?} is not in a directory that was listed before", stat.path)));
         }
         if !self.seen.insert(path.clone()) {

@@ -28,7 +28,7 @@ impl IgnoreRules {
         if self.patterns.is_empty() {
             return false;
         }
-        let parts = path.ancestors().filter(|part| !part.as_os_str().is_empty());
+        let parts = path.ancestors().filter(|part| !part.is_empty());
         parts.flat_map(|part| self.globs.matches(part)).max().is_some_and(|last| !self.patterns[last].1)
     }
 
@@ -68,7 +68,7 @@ pub fn read_patterns(file: impl Read) -> io::Result<Vec<(String, bool)>> {
 /// Parses the patterns of a `.dockerignore`, and whether each is negated.
 pub fn patterns(text: &str) -> Vec<(String, bool)> {
     // Some editors begin a file with a byte-order mark.
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    let text = text.trim_prefix('\u{feff}');
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
     lines.map(pattern).collect()
 }

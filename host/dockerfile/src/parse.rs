@@ -76,7 +76,7 @@ const FRONTENDS: [&str; 2] = ["dockerfile", "dockerfile-upstream"];
 
 /// Parses a Dockerfile. Errors contain the line number.
 pub fn dockerfile(text: &str) -> Result<Dockerfile, String> {
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    let text = text.trim_prefix('\u{feff}');
     let escape = directive(text, "escape").and_then(|value| value.chars().next()).unwrap_or('\\');
     if !matches!(escape, '\\' | '`') {
         return Err(format!("invalid escape directive {escape:?}: use \\ or `"));

@@ -19,7 +19,7 @@ const UNKNOWN: &str = "$";
 /// Returns the short form of a context's name. As in BuildKit, `base` and `docker.io/library/base:latest` are the same.
 #[must_use]
 pub fn context_name(name: &str) -> &str {
-    skep_image_spec::name::familiar(name.strip_suffix(":latest").unwrap_or(name))
+    skep_image_spec::name::familiar(name.trim_suffix(":latest"))
 }
 
 /// Patterns such as `src/*.c`, by the name of their context. Each includes all files below its matches, so the empty

@@ -417,6 +417,7 @@ pub(crate) fn populate_within(volume: &Path, from: &Path, guarded_dir: Option<&P
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::os::fd::AsRawFd as _;
     use std::os::unix::fs::{PermissionsExt as _, symlink};
     use std::time::{Duration, SystemTime};
@@ -449,18 +450,18 @@ mod tests {
         };
         assert!(store.ensure(&volume("data", &[("type", "tmpfs"), ("device", "tmpfs")])).unwrap());
         assert!(!store.ensure(&volume("data", &[])).unwrap());
-        assert!(matches!(
+        assert_matches!(
             store.ensure(&volume("data", &[("type", "nfs"), ("device", ":/d")])),
             Err(VolumeError::Differs(_))
-        ));
-        assert!(matches!(store.ensure(&volume("x", &[])), Err(VolumeError::Name(_))));
-        assert!(matches!(store.ensure(&volume("../up", &[])), Err(VolumeError::Name(_))));
-        assert!(matches!(store.ensure(&volume("more", &[("colour", "1")])), Err(VolumeError::Option(_))));
-        assert!(matches!(store.ensure(&volume("more", &[("size", "big")])), Err(VolumeError::Size(_))));
+        );
+        assert_matches!(store.ensure(&volume("x", &[])), Err(VolumeError::Name(_)));
+        assert_matches!(store.ensure(&volume("../up", &[])), Err(VolumeError::Name(_)));
+        assert_matches!(store.ensure(&volume("more", &[("colour", "1")])), Err(VolumeError::Option(_)));
+        assert_matches!(store.ensure(&volume("more", &[("size", "big")])), Err(VolumeError::Size(_)));
         let both = [("size", "1m"), ("type", "tmpfs"), ("device", "tmpfs")];
-        assert!(matches!(store.ensure(&volume("more", &both)), Err(VolumeError::SizeOfDevice)));
-        assert!(matches!(store.ensure(&volume("more", &[("type", "nfs")])), Err(VolumeError::MissingOption("device"))));
-        assert!(matches!(store.ensure(&volume("more", &[("device", "/d")])), Err(VolumeError::MissingOption("type"))));
+        assert_matches!(store.ensure(&volume("more", &both)), Err(VolumeError::SizeOfDevice));
+        assert_matches!(store.ensure(&volume("more", &[("type", "nfs")])), Err(VolumeError::MissingOption("device")));
+        assert_matches!(store.ensure(&volume("more", &[("device", "/d")])), Err(VolumeError::MissingOption("type")));
         assert_eq!(store.list().len(), 1);
         store.remove("data").unwrap().delete_files().unwrap();
         assert!(store.list().is_empty());

@@ -88,15 +88,16 @@ pub(crate) struct RegistryAuthHeader {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
     fn header_keys_are_case_insensitive() {
         let parse = |json: &str| Credentials::from_header(ANY_PADDING.encode(json).as_bytes()).unwrap();
         let basic = parse(r#"{"Username": "A", "PASSWORD": "B"}"#);
-        assert!(
-            matches!(basic, Credentials::Basic { username, password } if username == "A" && password.expose() == b"B")
+        assert_matches!(basic, Credentials::Basic { username, password } if username == "A" && password.expose() == b"B"
         );
-        assert!(matches!(parse(r#"{"IdentityToken": "t"}"#), Credentials::Token(_)));
+        assert_matches!(parse(r#"{"IdentityToken": "t"}"#), Credentials::Token(_));
     }
 }

@@ -142,6 +142,8 @@ impl<'a> Download<'a> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::credentials::Credentials;
     use crate::registry::tests::{client, serve};
@@ -153,6 +155,6 @@ mod tests {
         assert_eq!(Download::new(&client, &digest, None, &mut file).run(|_| ()).await.unwrap(), 2);
         let mut download = Download::new(&client, &digest, None, &mut file);
         download.received_bytes = UNKNOWN_LEN_MAX - 1;
-        assert!(matches!(download.run(|_| ()).await, Err(DownloadError::TooLarge { .. })));
+        assert_matches!(download.run(|_| ()).await, Err(DownloadError::TooLarge { .. }));
     }
 }

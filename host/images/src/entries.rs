@@ -200,7 +200,7 @@ impl Unpacker {
             .resolve(ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS);
         let mounted = self.mounts.source_of(path).map(|(source, path)| (source.as_fd(), path));
         let (root, path) = mounted.unwrap_or_else(|| (self.root.as_fd(), path));
-        openat2(root, if path.as_os_str().is_empty() { Path::new(".") } else { path }, how)
+        openat2(root, if path.is_empty() { Path::new(".") } else { path }, how)
     }
 
     /// Opens a directory. Creates it and its parents if they are missing.

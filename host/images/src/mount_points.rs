@@ -67,7 +67,7 @@ impl MountPoints {
                 None => return resolved,
             }
             rest = parts.as_path().to_owned();
-            let is_followed = !rest.as_os_str().is_empty() && self.containing(&resolved).is_none();
+            let is_followed = !rest.is_empty() && self.containing(&resolved).is_none();
             if is_followed && let Ok(target) = fs::read_link(root.join(&resolved)) {
                 symlinks += 1;
                 if symlinks > SYMLINKS_MAX {

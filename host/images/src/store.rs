@@ -126,7 +126,7 @@ pub struct ConfigBlob {
 /// The image in the `FROM` instruction of a build's last stage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BaseImage {
-    /// The name with the tag, such as `node:22`.
+    /// The name with the tag, such as `node:26`.
     pub tag: String,
     /// The ID of the image that the tag stood for, on the platform of the build.
     pub id: Digest,
@@ -707,7 +707,7 @@ fn remove_incoming(dir: &Path) {
 /// Returns the hexadecimal digits of a name that can be an image's ID, or the start of one.
 #[must_use]
 pub fn id_prefix(name: &str) -> Option<&str> {
-    let digits = name.strip_prefix("sha256:").unwrap_or(name);
+    let digits = name.trim_prefix("sha256:");
     (digits.len() >= 4 && digits.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(digits)
 }
 

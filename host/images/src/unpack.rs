@@ -353,6 +353,7 @@ impl<R: Read> Read for HashingReader<R> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::io::Write as _;
 
     use super::*;
@@ -532,7 +533,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (bytes, digest) = archive(&[("etc/motd", tar::EntryType::Regular, "hello")]);
         let other = Digest::of(b"other");
-        assert!(matches!(unpack(bytes.as_slice(), dir.path(), &other), Err(UnpackError::Digest { .. })));
+        assert_matches!(unpack(bytes.as_slice(), dir.path(), &other), Err(UnpackError::Digest { .. }));
         let gz = {
             let mut encoder = flate2::read::GzEncoder::new(bytes.as_slice(), flate2::Compression::fast());
             let mut out = Vec::new();

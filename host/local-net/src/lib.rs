@@ -213,7 +213,7 @@ impl LocalNetworks {
         // `indexes` does not contain bridges that were created before the daemon restarted.
         let own = network.parent.as_ref().is_none_or(|parent| parent.own);
         if let Some(index) = known_index.or(link_index(netlink.handle(), &network.device).await).filter(|_| own) {
-            netlink.handle().link().del(index).execute().await.map_err(io::Error::other)?;
+            netlink.handle().link().del_ifindex(index).execute().await.map_err(io::Error::other)?;
         }
         // The IPv6 rules are only written if there is a network with IPv6. Delete the table
         // explicitly, in case this was the last one.
@@ -320,7 +320,7 @@ impl LocalNetworks {
     pub async fn isolate(&self, container: &ContainerNetConfig<'_>) -> io::Result<()> {
         let netns = self.create_netns(container).await?;
         let netlink = Netlink::open_in(&netns).await?;
-        let up = LinkUnspec::new_with_index(LOOPBACK_INDEX).up().build();
+        let up = LinkUnspec::new_with_ifindex(LOOPBACK_INDEX).up().build();
         netlink.handle().link().set(up).execute().await.map_err(io::Error::other)
     }
 
@@ -376,7 +376,7 @@ impl LocalNetworks {
             .insert(container.id.to_owned(), resolvers);
         let netns = self.create_netns(container).await?;
         let inside = Netlink::open_in(&netns).await?;
-        let up = LinkUnspec::new_with_index(LOOPBACK_INDEX).up().build();
+        let up = LinkUnspec::new_with_ifindex(LOOPBACK_INDEX).up().build();
         inside.handle().link().set(up).execute().await.map_err(io::Error::other)?;
         let mut endpoints = Vec::new();
         let mut granted = granted.into_iter();
@@ -436,7 +436,7 @@ impl LocalNetworks {
             let inside = Netlink::open_in(&netns).await?;
             // The interface may already be gone.
             if let Some(index) = link_index(inside.handle(), &interface_name(link)).await {
-                inside.handle().link().del(index).execute().await.map_err(io::Error::other)?;
+                inside.handle().link().del_ifindex(index).execute().await.map_err(io::Error::other)?;
             }
             self.set_default_routes(container, inside.handle()).await?;
         }
@@ -538,7 +538,7 @@ impl LocalNetworks {
             let own = network.v4.as_ref().and_then(|v4| Some((leased.address?, v4.subnet.prefix_len())));
             let link_local = spec.link_local.iter().map(|&address| (address, LINK_LOCAL_PREFIX_LEN));
             for (address, len) in own.into_iter().chain(link_local) {
-                inside.address().add(index, address.into(), len).execute().await.map_err(io::Error::other)?;
+                inside.address().add_ip(index, address.into(), len).execute().await.map_err(io::Error::other)?;
             }
             if let (Some(address), Some(v6)) = (leased.address_v6, &network.v6) {
                 allow_ipv6_in(netns, interface_name(leased.link)).await?;
@@ -548,7 +548,7 @@ impl LocalNetworks {
             if let Some(name) = spec.custom_name() {
                 links::rename(inside, index, leased.link, name).await?;
             }
-            let up = LinkUnspec::new_with_index(index).up();
+            let up = LinkUnspec::new_with_ifindex(index).up();
             let up = network.mtu().into_iter().fold(up, LinkMessageBuilder::mtu).build();
             inside.link().set(up).execute().await.map_err(io::Error::other)?;
             self.set_default_routes(container.id, inside).await
@@ -578,12 +578,11 @@ impl LocalNetworks {
             let v4 = external.iter().find_map(|network| network.v4.as_ref()).map(|v4| v4.gateway);
             (v4, v6, has_priorities)
         };
-        let v4 = gateway.map(|gateway| RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).build());
-        let v6 = gateway_v6.map(|gateway| RouteMessageBuilder::<Ipv6Addr>::new().gateway(gateway).build());
+        let v4 = gateway.map(|gateway| RouteMessageBuilder::<Ipv4Addr>::new_static().gateway(gateway).build());
+        let v6 = gateway_v6.map(|gateway| RouteMessageBuilder::<Ipv6Addr>::new_static().gateway(gateway).build());
         for route in v4.into_iter().chain(v6) {
             // Without priorities, an existing default route stays until its interface is removed.
-            let request = inside.route().add(route);
-            let request = if has_priorities { request.replace() } else { request };
+            let request = if has_priorities { inside.route().replace(route) } else { inside.route().add(route) };
             ignore_already_exists(request.execute().await).map_err(io::Error::other)?;
         }
         Ok(())
@@ -601,7 +600,7 @@ impl LocalNetworks {
         let inside = Netlink::open_in(&Netns::open(&self.netns_path(container))?).await?;
         for link in links {
             if let Some(index) = link_index(inside.handle(), &interface_name(link)).await {
-                inside.handle().link().del(index).execute().await.map_err(io::Error::other)?;
+                inside.handle().link().del_ifindex(index).execute().await.map_err(io::Error::other)?;
             }
         }
         Ok(())

@@ -20,7 +20,7 @@ pub(super) async fn create_bridge(handle: &Handle, network: &LocalNetwork) -> Re
         Some(address) => address,
         None => {
             let own = network.host_address().map(MacAddress::from_ip).ok_or(rtnetlink::Error::RequestFailed)?;
-            handle.link().add(LinkBridge::new(name).address(own.bytes().to_vec()).build()).execute().await?;
+            handle.link().add(LinkBridge::new(name).address(own.bytes().to_vec()).up().build()).execute().await?;
             own.bytes().to_vec()
         }
     };
@@ -28,7 +28,7 @@ pub(super) async fn create_bridge(handle: &Handle, network: &LocalNetwork) -> Re
     if !host_link(network).addresses.iter().any(|(address, _)| address.is_ipv6()) {
         disable_ipv6(name);
     }
-    let link = LinkUnspec::new_with_index(index).address(address);
+    let link = LinkUnspec::new_with_ifindex(index).address(address);
     handle.link().set(network.mtu().into_iter().fold(link, LinkMessageBuilder::mtu).build()).execute().await?;
     Ok(index)
 }
@@ -87,7 +87,7 @@ pub(super) async fn create_veth(
     if let Some(index) = link_index(outside.handle(), &host).await {
         // The interface is left over from the container's previous run, because the kernel removes
         // network namespaces asynchronously. It may disappear at any moment.
-        let _ = outside.handle().link().del(index).execute().await;
+        let _ = outside.handle().link().del_ifindex(index).execute().await;
     }
     outside.handle().link().add(pair).execute().await.map_err(io::Error::other)?;
     disable_ipv6(&host);
@@ -103,12 +103,12 @@ pub(super) async fn create_veth(
 /// Gives a container's interface another name, or deletes it if that fails. Its usual name stays as an alternative one.
 pub(super) async fn rename(inside: &Handle, index: u32, link: u32, name: &str) -> io::Result<()> {
     let renaming = async {
-        inside.link().set(LinkUnspec::new_with_index(index).name(name.to_owned()).build()).execute().await?;
-        inside.link().property_add(index).alt_ifname(&[&interface_name(link)]).execute().await
+        inside.link().set(LinkUnspec::new_with_ifindex(index).name(name.to_owned()).build()).execute().await?;
+        inside.link().property_add_altname(index, [interface_name(link)]).execute().await
     };
     let Err(error) = renaming.await else { return Ok(()) };
     // If this fails too, the interface is removed with the namespace.
-    let _ = inside.link().del(index).execute().await;
+    let _ = inside.link().del_ifindex(index).execute().await;
     Err(io::Error::other(format!("cannot give the container's interface the name {name}: {error}")))
 }
 
@@ -121,5 +121,5 @@ fn veth_pair(host: &str, bridge: u32, namespace: &Netns, link: u32, mac: MacAddr
     let inside = interface_name(link);
     let peer = LinkUnspec::new_with_name(&inside).setns_by_fd(namespace.as_raw_fd()).address(mac.bytes().to_vec());
     let pair = mtu.into_iter().fold(LinkVeth::new(host, &inside), LinkMessageBuilder::mtu);
-    pair.set_info_data(InfoData::Veth(InfoVeth::Peer(peer.build()))).controller(bridge).up().build()
+    pair.set_info_data(InfoData::Veth(vec![InfoVeth::Peer(peer.build())])).controller(bridge).up().build()
 }

@@ -95,7 +95,7 @@ impl Parent {
                 // A previous container still has the address, because the kernel removes network
                 // namespaces asynchronously.
                 Err(rtnetlink::Error::NetlinkError(error))
-                    if error.raw_code() == -libc::EADDRINUSE && Instant::now() < deadline =>
+                    if error.code == -libc::EADDRINUSE && Instant::now() < deadline =>
                 {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
@@ -106,7 +106,7 @@ impl Parent {
         let link_id = link_index(within.handle(), &name)
             .await
             .ok_or_else(|| io::Error::other("the container's network interface has disappeared"))?;
-        let named = LinkUnspec::new_with_index(link_id).name(interface_name(link)).build();
+        let named = LinkUnspec::new_with_ifindex(link_id).name(interface_name(link)).build();
         within.handle().link().set(named).execute().await.map_err(io::Error::other)
     }
 

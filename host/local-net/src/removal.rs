@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::{fs, io};
 
-use futures::TryStreamExt as _;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
 use skep_host_net::nfnetlink::{Batch, PacketFilter};
 use skep_host_net::nftables::{self, Family};
-use skep_host_net::{Netlink, firewall, link_index};
+use skep_host_net::{Netlink, dump, firewall, link_index};
 
 use super::ruleset::TABLE;
 use super::{LocalNetwork, cluster_ports};
@@ -32,8 +31,7 @@ pub async fn remove_all(records: &Path) -> io::Result<Vec<String>> {
     filter.commit(batch)?;
     devices.remove("lo");
     let netlink = Netlink::open()?;
-    let links: Vec<LinkMessage> =
-        netlink.handle().link().get().execute().try_collect().await.map_err(io::Error::other)?;
+    let links: Vec<LinkMessage> = dump(|| netlink.handle().link().dump().execute()).await?;
     let mut remaining = Vec::new();
     for device in devices {
         let Some(index) = link_index(netlink.handle(), &device).await else { continue };
@@ -41,7 +39,7 @@ pub async fn remove_all(records: &Path) -> io::Result<Vec<String>> {
         // The kernel removes the containers' interfaces with their network namespaces, which may
         // take some seconds.
         if attached.clone().all(|link| name(link).starts_with("veth")) {
-            netlink.handle().link().del(index).execute().await.map_err(io::Error::other)?;
+            netlink.handle().link().del_ifindex(index).execute().await.map_err(io::Error::other)?;
         } else {
             remaining.push(device);
         }

@@ -4,10 +4,9 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 
-use futures::TryStreamExt as _;
 use rtnetlink::Handle;
-use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
-use skep_host_net::{Netlink, Netns, link_index};
+use rtnetlink::packet_route::address::AddressAttribute;
+use skep_host_net::{Netlink, Netns, dump, link_index};
 use skep_ip::Subnet;
 
 use crate::endpoint::interface_name;
@@ -91,7 +90,7 @@ impl LocalNetworks {
 
         // The kernel deletes the routes through the old gateway together with the address.
         delete_addresses(inside.handle(), index, |address| !address.is_link_local()).await?;
-        let add = inside.handle().address().add(index, address.into(), subnet.prefix_len());
+        let add = inside.handle().address().add_ip(index, address.into(), subnet.prefix_len());
         add.execute().await.map_err(io::Error::other)?;
         self.set_default_routes(container, inside.handle()).await?;
         self.write_rules().await?;
@@ -102,8 +101,7 @@ impl LocalNetworks {
 
 /// Deletes the selected IPv4 addresses of an interface.
 async fn delete_addresses(handle: &Handle, index: u32, is_selected: impl Fn(Ipv4Addr) -> bool) -> io::Result<()> {
-    let request = handle.address().get().set_link_index_filter(index);
-    let messages: Vec<AddressMessage> = request.execute().try_collect().await.map_err(io::Error::other)?;
+    let messages = dump(|| handle.address().dump().match_ifindex(index).execute()).await?;
     for message in messages {
         let matches =
             |it: &AddressAttribute| matches!(it, AddressAttribute::Local(IpAddr::V4(own)) if is_selected(*own));

@@ -146,7 +146,7 @@ impl LogWriter {
             file.encode(batch, stream, line, at, &self.attributes);
         }
         if let Some(forwarder) = &mut self.forwarder {
-            let text = line.strip_suffix(b"\n").unwrap_or(line);
+            let text = line.trim_suffix(b"\n");
             let part = next_part(&mut self.last_part[stream as usize], line);
             forwarder.send(&Line { stream, text, at, part });
         }

@@ -211,6 +211,8 @@ fn reply(request: &Message, query: &Query, code: ResponseCode, data: Vec<RData>,
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -260,7 +262,7 @@ mod tests {
         let mut message = Message::query();
         message.metadata.op_code = OpCode::Update;
         message.add_query(Query::query(Name::from_ascii("corp.example.").unwrap(), RecordType::SOA));
-        assert!(matches!(answer(&message.to_vec().unwrap(), &[], &[], Transport::Udp, 0), Answer::Reply(_)));
+        assert_matches!(answer(&message.to_vec().unwrap(), &[], &[], Transport::Udp, 0), Answer::Reply(_));
     }
 
     #[test]

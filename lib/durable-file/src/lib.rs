@@ -56,7 +56,7 @@ pub fn create_directory(path: &Path, mode: u32) -> io::Result<()> {
     if path.is_dir() {
         return Ok(());
     }
-    if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+    if let Some(parent) = path.parent().filter(|parent| !parent.is_empty()) {
         create_directory(parent, mode)?;
     }
     match fs::DirBuilder::new().mode(mode).create(path) {
@@ -106,7 +106,7 @@ pub fn remove_unfinished(directory: &Path) -> io::Result<()> {
 ///
 /// Returns an error if the directory cannot be opened or synced.
 pub fn sync_directory_of(path: &Path) -> io::Result<()> {
-    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
+    let directory = path.parent().filter(|parent| !parent.is_empty()).unwrap_or_else(|| Path::new("."));
     File::open(directory)?.sync_all()
 }
 

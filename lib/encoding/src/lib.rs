@@ -126,6 +126,8 @@ fn reject_trailing_bytes<T>(value: T, left: usize) -> Result<T, DecodeError> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -137,7 +139,7 @@ mod tests {
     #[test]
     fn formats_of_development_builds_are_refused() {
         for format in 1..FORMAT_VERSION {
-            assert!(matches!(decode::<u64>(&[format, 0]), Err(DecodeError::Older { found }) if found == format));
+            assert_matches!(decode::<u64>(&[format, 0]), Err(DecodeError::Older { found }) if found == format);
         }
     }
 
@@ -156,10 +158,10 @@ mod tests {
     fn truncated_data_and_trailing_bytes_are_rejected() {
         let mut bytes = encode(&("web".to_owned(), 7u64));
         bytes.push(0);
-        assert!(matches!(decode::<(String, u64)>(&bytes), Err(DecodeError::Trailing(1))));
+        assert_matches!(decode::<(String, u64)>(&bytes), Err(DecodeError::Trailing(1)));
         bytes.truncate(3);
-        assert!(matches!(decode::<(String, u64)>(&bytes), Err(DecodeError::Damaged(_))));
-        assert!(matches!(decode::<u8>(&[]), Err(DecodeError::Empty)));
+        assert_matches!(decode::<(String, u64)>(&bytes), Err(DecodeError::Damaged(_)));
+        assert_matches!(decode::<u8>(&[]), Err(DecodeError::Empty));
     }
 
     #[test]

@@ -32,7 +32,7 @@ fn open_in_root_for(root: &Path, path: &Path, flags: OFlag) -> io::Result<File> 
     let options = OpenHow::new()
         .flags(flags | OFlag::O_CLOEXEC)
         .resolve(ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS);
-    let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
+    let path = if path.is_empty() { Path::new(".") } else { path };
     // The kernel asks for a retry if the path has `..` and anything on the host was just renamed.
     let mut results = std::iter::repeat_with(|| openat2(root.as_fd(), path, options)).take(OPEN_ATTEMPTS_MAX);
     let opened = results.find(|result| !matches!(result, Err(Errno::EAGAIN)));
@@ -165,10 +165,10 @@ pub fn resolve_in_root(rootfs: &Path, path: &Path) -> PathBuf {
     let real = File::open(rootfs).and_then(|root| fs::read_link(format!("/proc/self/fd/{}", root.as_raw_fd())));
     let real = real.unwrap_or_else(|_| rootfs.to_owned());
     for ancestor in absolute.ancestors() {
-        let inside = ancestor.strip_prefix("/").unwrap_or(ancestor);
+        let inside = ancestor.trim_prefix("/");
         let Ok(found) = open_path_in_root(rootfs, inside) else { continue };
         let Ok(found) = fs::read_link(format!("/proc/self/fd/{}", found.as_raw_fd())) else { continue };
-        let found = found.strip_prefix(&real).unwrap_or(&found).to_owned();
+        let found = found.trim_prefix(&real).to_owned();
         // `join` with an empty path would add a slash.
         let mut resolved = Path::new("/").join(found);
         resolved.extend(absolute.strip_prefix(ancestor).into_iter().flatten());

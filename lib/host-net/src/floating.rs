@@ -6,16 +6,17 @@ use std::net::Ipv4Addr;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::time::Duration;
 
-use futures::TryStreamExt as _;
 use nix::libc;
 use nix::net::if_::{InterfaceFlags, if_nametoindex};
 use nix::sys::socket::{
     AddressFamily, LinkAddr, MsgFlags, SockFlag, SockType, SockaddrLike as _, bind, recv, sendto, socket,
 };
-use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage, CacheInfo};
+use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
 use rtnetlink::packet_route::route::RouteAttribute;
-use rtnetlink::{Handle, RouteMessageBuilder};
+use rtnetlink::{AddressMessageBuilder, Handle};
 use tokio::io::unix::AsyncFd;
+
+use crate::dump;
 
 /// The label of a floating address. `getifaddrs` returns it in place of the interface's name.
 pub const LABEL: &str = "skep-floating";
@@ -69,14 +70,10 @@ impl Uplink {
 
     /// Adds the address, or renews it. The kernel removes it after `lifetime`, which is rounded down to seconds.
     pub async fn add(&self, handle: &Handle, address: Ipv4Addr, lifetime: Duration) -> io::Result<()> {
-        let mut times = CacheInfo::default();
-        times.ifa_valid = u32::try_from(lifetime.as_secs()).unwrap_or(u32::MAX);
-        times.ifa_preferred = times.ifa_valid;
-        let mut request = handle.address().add(self.index, address.into(), 32).replace();
-        let attributes = &mut request.message_mut().attributes;
-        attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
-        attributes.extend([AddressAttribute::Label(LABEL.to_owned()), AddressAttribute::CacheInfo(times)]);
-        request.execute().await.map_err(io::Error::other)
+        let seconds = u32::try_from(lifetime.as_secs()).unwrap_or(u32::MAX);
+        let message = AddressMessageBuilder::<Ipv4Addr>::new().ifindex(self.index).address(address, 32);
+        let message = message.label(LABEL).lifetimes(seconds, seconds).build();
+        handle.address().replace(message).execute().await.map_err(io::Error::other)
     }
 
     /// Removes the address. Does nothing if it has expired.
@@ -87,7 +84,7 @@ impl Uplink {
         message.header.prefix_len = 32;
         message.attributes = vec![AddressAttribute::Local(address.into()), AddressAttribute::Label(LABEL.to_owned())];
         match handle.address().del(message).execute().await {
-            Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -libc::EADDRNOTAVAIL => Ok(()),
+            Err(rtnetlink::Error::NetlinkError(error)) if error.code == -libc::EADDRNOTAVAIL => Ok(()),
             result => result.map_err(io::Error::other),
         }
     }
@@ -106,8 +103,8 @@ impl Uplink {
 }
 
 async fn default_interface(handle: &Handle) -> io::Result<u32> {
-    let all = handle.route().get(RouteMessageBuilder::<Ipv4Addr>::new().build()).execute();
-    let routes: Vec<_> = all.try_collect().await.map_err(io::Error::other)?;
+    let routes =
+        dump(|| handle.route().dump().match_family(rtnetlink::packet_route::AddressFamily::Inet).execute()).await?;
     let defaults =
         routes.iter().filter(|it| it.header.destination_prefix_length == 0 && it.header.table == libc::RT_TABLE_MAIN);
     let index = defaults.flat_map(|route| &route.attributes).find_map(|attribute| match attribute {

@@ -6,13 +6,12 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::{fs, io};
 
-use futures::TryStreamExt as _;
 use rtnetlink::packet_route::address::AddressAttribute;
 use rtnetlink::packet_route::link::LinkFlags;
 use rtnetlink::{Handle, LinkUnspec};
 
 use crate::ipv6::{Ipv6Prefix, add_ipv6_address, allow_ipv6, forward_ipv6, has_ipv6};
-use crate::netlink::{ignore_already_exists, link};
+use crate::netlink::{dump, ignore_already_exists, link};
 
 /// The host's end of the veth pair to the network namespace of the overlay networks.
 pub const MESH_DEVICE: &str = "skep-mesh";
@@ -60,13 +59,12 @@ impl HostLink {
         let mut differences = self.ensure_settings()?;
 
         if !found.header.flags.contains(LinkFlags::Up) {
-            let up = LinkUnspec::new_with_index(index).up().build();
+            let up = LinkUnspec::new_with_ifindex(index).up().build();
             handle.link().set(up).execute().await.map_err(io::Error::other)?;
             differences.push(format!("{device} was down"));
         }
 
-        let messages = handle.address().get().set_link_index_filter(index).execute();
-        let messages: Vec<_> = messages.try_collect().await.map_err(io::Error::other)?;
+        let messages = dump(|| handle.address().dump().match_ifindex(index).execute()).await?;
         let present = Vec::from_iter(messages.into_iter().flat_map(|message| message.attributes));
         for &(address, prefix_len) in &self.addresses {
             if present.contains(&AddressAttribute::Address(address)) {
@@ -74,7 +72,7 @@ impl HostLink {
             }
             let added = match address {
                 IpAddr::V4(_) => {
-                    ignore_already_exists(handle.address().add(index, address, prefix_len).execute().await)
+                    ignore_already_exists(handle.address().add_ip(index, address, prefix_len).execute().await)
                 }
                 IpAddr::V6(address) => {
                     allow_ipv6(device);

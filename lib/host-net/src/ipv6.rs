@@ -87,11 +87,11 @@ pub async fn add_ipv6_address(
     prefix: Ipv6Prefix,
 ) -> Result<(), rtnetlink::Error> {
     let (Ipv6Prefix::WithRoute(prefix_len) | Ipv6Prefix::WithoutRoute(prefix_len)) = prefix;
-    let mut request = handle.address().add(link, address.into(), prefix_len);
+    let mut request = handle.address().add_ip(link, address.into(), prefix_len);
     let message = request.message_mut();
-    message.header.flags |= AddressHeaderFlags::Nodad;
+    message.header.flags |= AddressHeaderFlags::NoDad;
     if matches!(prefix, Ipv6Prefix::WithoutRoute(_)) {
-        message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad | AddressFlags::Noprefixroute));
+        message.attributes.push(AddressAttribute::Flags(AddressFlags::NoDad | AddressFlags::NoPrefixRoute));
     }
     ignore_already_exists(request.execute().await)
 }

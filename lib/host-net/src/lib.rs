@@ -28,6 +28,6 @@ pub use ipv6::{
     EGRESS_PREFIX, Ipv6Prefix, add_ipv6_address, allow_ipv6, allow_ipv6_in, forward_ipv6, has_ipv6, is_ipv6_only,
     is_only_for_egress,
 };
-pub use netlink::{LOOPBACK_INDEX, Netlink, ignore_already_exists, link_address, link_index};
+pub use netlink::{LOOPBACK_INDEX, Netlink, dump, ignore_already_exists, link_address, link_index};
 pub use netns::{Netns, on_own_thread};
 pub use rule_watch::{RuleWatch, changes, drain_changes, watch_changes};

@@ -66,7 +66,7 @@ impl Tree {
 
     /// Returns the entry at `path`, taking unsynced changes into account.
     pub(crate) fn find(&self, path: &Path) -> Option<TreeEntry> {
-        if path.as_os_str().is_empty() {
+        if path.is_empty() {
             return Some(TreeEntry::Directory(ROOT));
         }
         self.current.get(&self.name_of(path)?).cloned()

@@ -98,7 +98,7 @@ impl Sandbox {
         let system = SYSTEM_PATHS.iter().map(Path::new).filter(|path| self.runs_programs && path.exists());
         let own = self.paths.iter().map(|(source, target)| (source.as_path(), target.as_path()));
         for (source, target) in system.map(|path| (path, path)).chain(own) {
-            let target = root.join(target.strip_prefix("/").unwrap_or(target));
+            let target = root.join(target.trim_prefix("/"));
             if source.is_dir() {
                 fs::create_dir_all(&target)?;
             } else {

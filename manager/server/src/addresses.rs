@@ -4,7 +4,6 @@
 //! joins the group. They use that address at once, so they can elect a leader, which then stores it.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
@@ -113,7 +112,7 @@ impl ManagerContext {
                     }
                     tx.update(node);
                 }
-                Ok::<_, Infallible>((tx, ()))
+                Ok::<_, !>((tx, ()))
             });
             if written.await.is_ok()
                 && self.store.members().iter().any(|(id, addr)| *id == member.raft_id && *addr != member.addr)

@@ -5,7 +5,6 @@ mod client;
 mod name_check;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -45,8 +44,7 @@ pub(crate) async fn reconcile(store: &Store, dispatcher: &Dispatcher, acme: Arc<
         // A request ends after its result is stored. The plan that follows therefore cannot repeat it.
         running.remove_finished();
         let now = Timestamp::from_system(SystemTime::now());
-        let planned =
-            store.update(|tables| Ok::<_, Infallible>(plan(tables, &|node| dispatcher.applied_revision(node), now)));
+        let planned = store.update(|tables| Ok::<_, !>(plan(tables, &|node| dispatcher.applied_revision(node), now)));
         let Some(plan) = rounds.round(planned).await else {
             tokio::time::sleep(RETRY_DELAY).await;
             continue;
@@ -136,7 +134,7 @@ async fn execute(store: Store, acme: Arc<dyn Acme>, request: Request) {
     let host = request.host();
     let now = Timestamp::from_system(SystemTime::now());
     // A result that is not stored would cost another order, so keep trying while this manager leads.
-    while store.update(|tables| Ok::<_, Infallible>((record(tables, &request, &result, now), ()))).await.is_err() {
+    while store.update(|tables| Ok::<_, !>((record(tables, &request, &result, now), ()))).await.is_err() {
         tokio::time::sleep(RETRY_DELAY).await;
     }
     match result {

@@ -39,6 +39,7 @@ enum ControllerCall {
 type VolumeCall = (CsiVolumeId, ControllerCall);
 
 /// The result of a call to a storage driver.
+#[derive(Debug)]
 enum CallOutcome {
     Created(VolumeInfo),
     Published(BTreeMap<String, String>),
@@ -243,7 +244,7 @@ async fn write(store: &Store, (id, step): VolumeCall, outcome: &Result<CallOutco
         if volume != **before {
             tx.update(volume);
         }
-        Ok::<_, std::convert::Infallible>((tx, ()))
+        Ok::<_, !>((tx, ()))
     });
     written.await.map_err(|error| tracing::debug!(volume = %id, %error, "cannot store the state of a volume"))
 }
@@ -293,6 +294,8 @@ pub(crate) fn record_unpublished(tables: &Tables, tx: &mut Transaction, node: No
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use skep_model::csi_volume::PublishStatus;
     use skep_model::node::{NodeCsiInfo, testing};
     use skep_model::{CsiVolumeSpec, Meta};
@@ -319,8 +322,8 @@ mod tests {
         // No driver exists, so every attempt to call one returns an error.
         let (drivers, tables) = (Drivers::new("/nonexistent".as_ref()), Tables::default());
         let call = async |volume: &CsiVolume, step| call_driver(&drivers, &tables, volume, step).await;
-        assert!(matches!(call(&volume, ControllerCall::Unpublish(attacker)).await, Ok(CallOutcome::Done)));
-        assert!(matches!(call(&volume, ControllerCall::ForceUnpublish(attacker)).await, Ok(CallOutcome::Blocked(_))));
+        assert_matches!(call(&volume, ControllerCall::Unpublish(attacker)).await, Ok(CallOutcome::Done));
+        assert_matches!(call(&volume, ControllerCall::ForceUnpublish(attacker)).await, Ok(CallOutcome::Blocked(_)));
         volume.publish_status.pop();
         assert!(
             call(&volume, ControllerCall::Unpublish(victim)).await.is_err(),

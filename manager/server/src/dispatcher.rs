@@ -240,7 +240,7 @@ impl Dispatcher {
     }
 
     /// Marks nodes as down in the store. Skips those that were removed or are already down.
-    async fn mark_down(&self, overdue: &[(NodeId, Deadline)]) -> Result<(), UpdateError<std::convert::Infallible>> {
+    async fn mark_down(&self, overdue: &[(NodeId, Deadline)]) -> Result<(), UpdateError<!>> {
         let marked = self.store.update(|tables| {
             let now = Timestamp::from_system(SystemTime::now());
             let delay = tables.cluster().and_then(|cluster| cluster.spec.orchestration.node_down_delay);
@@ -275,7 +275,7 @@ impl Dispatcher {
                 transaction.update(Node { status, ..Node::clone(node) });
                 marked.push(*id);
             }
-            Ok::<_, std::convert::Infallible>((transaction, marked))
+            Ok::<_, !>((transaction, marked))
         });
         for node in marked.await? {
             tracing::info!(%node, "marked a node as down: it missed its heartbeats");

@@ -3,7 +3,6 @@
 mod client;
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -97,7 +96,7 @@ async fn execute(store: &Store, dns: &dyn Dns, request: DnsRequest) -> (DnsReque
     let stored = store.update(|tables| {
         let transaction = record(tables, &request, &result, now());
         let has_changed = !transaction.is_empty();
-        Ok::<_, Infallible>((transaction, has_changed))
+        Ok::<_, !>((transaction, has_changed))
     });
     let stored = stored.await;
     match (&result, &stored) {

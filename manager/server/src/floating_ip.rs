@@ -1,6 +1,5 @@
 //! The leader's loops for the floating address: one chooses its holder, and one runs the hook.
 
-use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 
 use skep_loops::Loop;
@@ -65,11 +64,7 @@ pub(crate) async fn run_hooks(store: &Store, rounds: Loop) {
             tracing::warn!(node = %call.node, error, "the hook of the floating address has failed");
         }
         // If this fails, the hook runs again.
-        drop(
-            store
-                .update(|tables| Ok::<_, Infallible>((floating_ip::record_hook(tables, &call, &result, now()), ())))
-                .await,
-        );
+        drop(store.update(|tables| Ok::<_, !>((floating_ip::record_hook(tables, &call, &result, now()), ()))).await);
         let delay = last_failure.map_or(HOOK_RETRY_DELAY, |(_, delay)| (delay * 2).min(HOOK_RETRY_DELAY_MAX));
         failed = result.is_err().then(|| (call, tokio::time::Instant::now(), delay));
     }

@@ -70,7 +70,7 @@ async fn release(store: &Store, id: NodeId, raft_id: u64) -> Result<(), ProposeE
             node.raft = None;
             transaction.update(node);
         }
-        Ok::<_, std::convert::Infallible>((transaction, ()))
+        Ok::<_, !>((transaction, ()))
     });
     cleared.await.map_err(|error| match error {
         UpdateError::Propose(error) => error,

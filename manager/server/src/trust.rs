@@ -1,7 +1,6 @@
 //! Completes rotations of the root CA: the new root CA replaces the old one once it has issued a
 //! certificate to every node.
 
-use std::convert::Infallible;
 use std::time::SystemTime;
 
 use skep_manager_core::operations;
@@ -11,7 +10,7 @@ use skep_pki::{CaDigest, IssuerInfo, JoinToken};
 use skep_raft_store::{Store, Tables, Transaction, UpdateError};
 
 /// Replaces the root CA with the new one if every node has a certificate from the new one.
-pub(crate) async fn complete_ca_rotation(store: &Store) -> Result<(), UpdateError<Infallible>> {
+pub(crate) async fn complete_ca_rotation(store: &Store) -> Result<(), UpdateError<!>> {
     if completed(&store.view()).is_none() {
         return Ok(());
     }

@@ -108,7 +108,7 @@ fn portable_mount(
     let dir =
         replica.label("com.docker.compose.project.working_dir").map(Path::new).filter(|dir| Some(*dir) != local_dir);
     let source = Path::new(&mount.source);
-    let rest = dir.and_then(|dir| source.strip_prefix(dir).ok()).filter(|rest| !rest.as_os_str().is_empty());
+    let rest = dir.and_then(|dir| source.strip_prefix(dir).ok()).filter(|rest| !rest.is_empty());
     let binds = || points().map(|(_, point)| point).filter(|point| point.kind == "bind");
     let is_written = binds().any(|point| point.rw && point.source == mount.source);
     let overlaps = |other: &Path| {

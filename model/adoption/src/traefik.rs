@@ -357,7 +357,7 @@ fn set_backend(route: &mut Route, member: &Member<'_>, labels: &Settings, router
         None => services.into_values().next().unwrap_or_default(),
     };
     for (key, value) in service.entries() {
-        match (key.strip_prefix("loadbalancer.").unwrap_or(key), value) {
+        match (key.trim_prefix("loadbalancer."), value) {
             ("server.port", port) => route.port = port.trim().parse().context("invalid port")?,
             ("server.scheme", "http" | "https") => route.container_https = value == "https",
             ("passhostheader", "true") | ("sticky.cookie" | "sticky", "false") => {}

@@ -298,7 +298,7 @@ impl Route {
     }
 
     fn check_address(&self) -> Result<(), String> {
-        check_host(self.host.strip_prefix("*.").unwrap_or(&self.host))?;
+        check_host(self.host.trim_prefix("*."))?;
         if self.host.parse::<IpAddr>().is_ok() && !self.http_only {
             return Err("an IP address can only be served with http_only: use a DNS name for HTTPS".into());
         }

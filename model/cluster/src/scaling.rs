@@ -54,7 +54,7 @@ impl FromStr for Autoscale {
             let invalid = || format!("{key} must be a positive number, not {value:?}");
             let count = || value.parse().ok().filter(|&count| count > 0).ok_or_else(invalid);
             let target = |unit: &str| {
-                let number = value.strip_suffix(unit).unwrap_or(value).parse::<f64>().ok();
+                let number = value.trim_suffix(unit).parse::<f64>().ok();
                 number.filter(|it| it.is_finite() && *it > 0.0).map(Some).ok_or_else(invalid)
             };
             match key {

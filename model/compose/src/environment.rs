@@ -179,7 +179,7 @@ fn parse(text: &str, lookup: VariableLookup<'_>, warnings: &mut Vec<String>) -> 
         let number = || text[..text.len() - rest.len()].matches('\n').count() + 1;
         let name_len = line.find(['=', ':']).unwrap_or(line.len());
         let name = line[..name_len].trim();
-        let name = name.strip_prefix("export ").unwrap_or(name).trim();
+        let name = name.trim_prefix("export ").trim();
         if name.is_empty() || !name.chars().all(|c| c.is_alphanumeric() || "_.-[]".contains(c)) {
             return Err(format!("line {}: expected NAME=VALUE", number()));
         }

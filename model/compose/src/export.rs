@@ -98,7 +98,7 @@ impl Export {
 
     fn path(&self, absolute: &str) -> String {
         match self.dir.as_ref().and_then(|dir| Path::new(absolute).strip_prefix(dir).ok()) {
-            Some(rest) if rest.as_os_str().is_empty() => ".".to_owned(),
+            Some(rest) if rest.is_empty() => ".".to_owned(),
             Some(rest) => format!("./{}", rest.display()),
             None => absolute.to_owned(),
         }

@@ -97,7 +97,7 @@ impl Extension {
 fn stem(key: &str) -> Option<String> {
     let key = key.to_lowercase();
     let word = key.strip_prefix("x-").or_else(|| key.strip_prefix("x_"))?.replace(['-', '_', '.'], "");
-    let word = word.strip_prefix("skep").unwrap_or(&word);
+    let word = word.trim_prefix("skep");
     // `x-allowed` or `x-allow-from` would leave a port open.
     let word = if word.starts_with("allow") { "allow" } else { word };
     Some(word.strip_suffix("ing").or_else(|| word.strip_suffix('s')).unwrap_or(word).to_owned())

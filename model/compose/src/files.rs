@@ -338,7 +338,7 @@ impl ComposeReader<'_> {
             None => None,
         };
         let others = other.as_ref().map(|documents| documents.first()?.map()?.get("services")?.map());
-        let others = others.map_or(Some(services), |others| others);
+        let others = others.unwrap_or(Some(services));
         let found = others.filter(|services| services.contains_key(&base));
         let found = found.ok_or_else(|| field.error_here(format_args!("there is no service {base:?} to extend")))?;
         if chain.contains(&(found[&base].file().to_owned(), base.clone())) {

@@ -131,12 +131,12 @@ impl ComposeContext<'_> {
     /// that another application of the project would use, too.
     pub(crate) fn own_image(&self, image: String) -> String {
         let Variant { kind, original, renames_images, .. } = self.variant;
-        let wanted = image.strip_suffix(":latest").unwrap_or(&image);
+        let wanted = image.trim_suffix(":latest");
         for (key, service) in &self.services {
             let Some(keys) = service.node.map().filter(|keys| keys.contains_key("build")) else { continue };
             let written = keys.get("image").and_then(|node| YamlField { path: String::new(), node }.text().ok());
             let is_same = match written {
-                Some(written) => *renames_images && written.strip_suffix(":latest").unwrap_or(&written) == wanted,
+                Some(written) => *renames_images && written.trim_suffix(":latest") == wanted,
                 None => *kind != VariantKind::Main && wanted == format!("{original}-{key}").to_lowercase(),
             };
             if is_same {

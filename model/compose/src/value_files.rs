@@ -92,7 +92,7 @@ impl ValueFiles {
     }
 
     fn relative(&self, path: &Path) -> String {
-        path.strip_prefix(&self.dir).unwrap_or(path).display().to_string()
+        path.trim_prefix(&self.dir).display().to_string()
     }
 
     fn is_preview(&self) -> bool {
@@ -270,7 +270,7 @@ fn with_originals(path: &Path) -> impl Iterator<Item = PathBuf> {
 
 fn original_name(copy: &str) -> Option<&str> {
     // Most editors append a tilde, and Emacs saves automatically to #FILE#.
-    if let Some(name) = copy.strip_suffix('~').or_else(|| copy.strip_prefix('#')?.strip_suffix('#')) {
+    if let Some(name) = copy.strip_suffix('~').or_else(|| copy.strip_circumfix('#', '#')) {
         return Some(name);
     }
     // Names such as .env2, .env_prod and ".env (1)". Those with a dot have their own rule.

@@ -18,7 +18,7 @@ pub fn duration(text: &str) -> anyhow::Result<i64> {
         return Ok(0);
     }
     let mut total = 0f64;
-    let mut rest = text.strip_prefix('+').unwrap_or(text);
+    let mut rest = text.trim_prefix('+');
     while !rest.is_empty() {
         let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(invalid)?;
         let number: f64 = rest[..digits].parse().map_err(|_| invalid())?;

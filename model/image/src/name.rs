@@ -84,7 +84,7 @@ pub fn normalize_new_tag(name: &str) -> Result<String, TagError> {
 
 /// Returns the short form of an image id or digest: 12 hex digits.
 pub fn short_id(id: &str) -> &str {
-    let hex = id.strip_prefix("sha256:").unwrap_or(id);
+    let hex = id.trim_prefix("sha256:");
     &hex[..hex.len().min(12)]
 }
 
@@ -100,7 +100,7 @@ pub fn package_url(name: &str, platform: &Platform) -> String {
 /// Keeps `docker.io/` or `library/` if the shorter name would refer to a different image.
 #[must_use]
 pub fn familiar(name: &str) -> &str {
-    let path = name.strip_prefix("docker.io/").unwrap_or(name);
+    let path = name.trim_prefix("docker.io/");
     match path.split_once('/') {
         Some(("library", rest)) if !rest.contains('/') => rest,
         Some((first, _)) if first.contains('.') || first == "localhost" => name,

@@ -12,7 +12,7 @@ pub fn parse_signal(text: &str) -> Option<i32> {
         return (1..=last).contains(&number).then_some(number);
     }
     let upper = text.to_ascii_uppercase();
-    let name = upper.strip_prefix("SIG").unwrap_or(&upper);
+    let name = upper.trim_prefix("SIG");
     let real_time = match name {
         "RTMIN" => Some(first),
         "RTMAX" => Some(last),

@@ -385,6 +385,8 @@ fn check_version(key: ObjectKey, expected: u64, before: &Object) -> Result<(), T
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use skep_model::node::testing;
     use skep_model::{Node, Secret, SecretId, SecretSpec, Timestamp};
 
@@ -414,7 +416,7 @@ mod tests {
         let read = tables.secrets.by_name("A").unwrap().as_ref().clone();
         apply(&mut tables, Action::Update(read.clone().into())).unwrap();
         let rejection = apply(&mut tables, Action::Update(read.into())).unwrap_err();
-        assert!(matches!(rejection, TransactionError::Stale { expected: 1, found: 2, .. }), "{rejection}");
+        assert_matches!(rejection, TransactionError::Stale { expected: 1, found: 2, .. }, "{rejection}");
         assert_eq!(tables.index, 3, "a rejected transaction advances the index");
     }
 
@@ -460,10 +462,10 @@ mod tests {
     fn name_is_reserved_until_its_object_is_deleted() {
         let mut tables = Tables::default();
         apply(&mut tables, Action::Create(secret(1, "a").into())).unwrap();
-        assert!(matches!(
+        assert_matches!(
             apply(&mut tables, Action::Create(secret(2, "A").into())),
             Err(TransactionError::NameTaken { .. })
-        ));
+        );
         apply(&mut tables, Action::Delete(ObjectKey::Secret(SecretId::from_u128(1)), 1)).unwrap();
         apply(&mut tables, Action::Create(secret(2, "A").into())).unwrap();
     }

@@ -142,16 +142,16 @@ impl VethManager {
         let name = link_name(container, endpoint.link);
         let eth = format!("eth{}", endpoint.link);
         if let Some(stale) = link_index(handle, &name).await {
-            handle.link().del(stale).execute().await?;
+            handle.link().del_ifindex(stale).execute().await?;
         }
         let peer = LinkUnspec::new_with_name(&eth).mtu(endpoint.mtu_bytes).setns_by_fd(netns.as_raw_fd());
         let peer = if endpoint.encrypted {
-            peer.append_extra_attribute(LinkAttribute::GsoMaxSize(gso_max_bytes(endpoint.mtu_bytes)))
+            peer.append_attribute(LinkAttribute::GsoMaxSize(gso_max_bytes(endpoint.mtu_bytes)))
         } else {
             peer
         };
         let pair = LinkVeth::new(&name, &eth)
-            .set_info_data(InfoData::Veth(InfoVeth::Peer(peer.build())))
+            .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(peer.build())]))
             .mtu(endpoint.mtu_bytes)
             .up();
         handle.link().add(pair.build()).execute().await
@@ -163,14 +163,15 @@ impl VethManager {
         let name = link_name(container, endpoint.link);
         let index = link_index(handle, &name).await.ok_or(rtnetlink::Error::RequestFailed)?;
         self.indexes().insert(name, index);
-        handle.address().add(index, endpoint.gateway.into(), 32).execute().await?;
-        let to =
-            RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(endpoint.address, 32).output_interface(index);
-        handle.route().add(to.scope(RouteScope::Link).build()).replace().execute().await?;
+        handle.address().add_ip(index, endpoint.gateway.into(), 32).execute().await?;
+        let to = RouteMessageBuilder::<Ipv4Addr>::new_static()
+            .destination_prefix(endpoint.address, 32)
+            .output_interface(index);
+        handle.route().replace(to.scope(RouteScope::Link).build()).execute().await?;
         let Some((ipv6, address)) = endpoint.v6() else { return Ok(()) };
         add_ipv6_address(handle, index, ipv6.gateway, Ipv6Prefix::WithoutRoute(128)).await?;
-        let to = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(address, 128).output_interface(index);
-        handle.route().add(to.build()).replace().execute().await
+        let to = RouteMessageBuilder::<Ipv6Addr>::new_static().destination_prefix(address, 128).output_interface(index);
+        handle.route().replace(to.build()).execute().await
     }
 
     /// Deletes an interface of a container. Does nothing if it does not exist.
@@ -181,7 +182,7 @@ impl VethManager {
         if let Some(index) = link_index(handle, &name).await {
             // Ignore errors: the kernel may be deleting the interface concurrently, together with
             // the container's network namespace.
-            drop(handle.link().del(index).execute().await);
+            drop(handle.link().del_ifindex(index).execute().await);
         }
         Ok(())
     }
@@ -189,22 +190,22 @@ impl VethManager {
 
 /// Configures addresses and routes inside a container.
 async fn configure_container(handle: &Handle, endpoints: &[ContainerInterfaceConfig]) -> Result<(), rtnetlink::Error> {
-    handle.link().set(LinkUnspec::new_with_index(LOOPBACK_INDEX).up().build()).execute().await?;
+    handle.link().set(LinkUnspec::new_with_ifindex(LOOPBACK_INDEX).up().build()).execute().await?;
     for endpoint in endpoints {
         let index =
             link_index(handle, &format!("eth{}", endpoint.link)).await.ok_or(rtnetlink::Error::RequestFailed)?;
-        handle.link().set(LinkUnspec::new_with_index(index).mtu(endpoint.mtu_bytes).up().build()).execute().await?;
-        // `Noprefixroute` stops the kernel from adding a direct route to the subnet: all packets
+        handle.link().set(LinkUnspec::new_with_ifindex(index).mtu(endpoint.mtu_bytes).up().build()).execute().await?;
+        // `NoPrefixRoute` stops the kernel from adding a direct route to the subnet: all packets
         // must go through the gateway.
-        let mut add = handle.address().add(index, endpoint.address.into(), endpoint.subnet.prefix_len());
-        add.message_mut().attributes.push(AddressAttribute::Flags(AddressFlags::Noprefixroute));
+        let mut add = handle.address().add_ip(index, endpoint.address.into(), endpoint.subnet.prefix_len());
+        add.message_mut().attributes.push(AddressAttribute::Flags(AddressFlags::NoPrefixRoute));
         add.execute().await?;
-        let gateway = RouteMessageBuilder::<Ipv4Addr>::new()
+        let gateway = RouteMessageBuilder::<Ipv4Addr>::new_static()
             .destination_prefix(endpoint.gateway, 32)
             .output_interface(index)
             .scope(RouteScope::Link);
         handle.route().add(gateway.build()).execute().await?;
-        let network = RouteMessageBuilder::<Ipv4Addr>::new()
+        let network = RouteMessageBuilder::<Ipv4Addr>::new_static()
             .destination_prefix(endpoint.subnet.base(), endpoint.subnet.prefix_len())
             .gateway(endpoint.gateway)
             .output_interface(index)
@@ -213,9 +214,9 @@ async fn configure_container(handle: &Handle, endpoints: &[ContainerInterfaceCon
         let Some((ipv6, address)) = endpoint.v6() else { continue };
         add_ipv6_address(handle, index, address, Ipv6Prefix::WithoutRoute(ipv6.subnet.prefix_len())).await?;
         let gateway =
-            RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(ipv6.gateway, 128).output_interface(index);
+            RouteMessageBuilder::<Ipv6Addr>::new_static().destination_prefix(ipv6.gateway, 128).output_interface(index);
         handle.route().add(gateway.build()).execute().await?;
-        let network = RouteMessageBuilder::<Ipv6Addr>::new()
+        let network = RouteMessageBuilder::<Ipv6Addr>::new_static()
             .destination_prefix(ipv6.subnet.base(), ipv6.subnet.prefix_len())
             .gateway(ipv6.gateway)
             .output_interface(index)
@@ -232,11 +233,11 @@ pub(crate) async fn add_default_routes(netns: &Netns, endpoints: &[ContainerInte
     let netlink = Netlink::open_in(netns).await?;
     let routes = netlink.handle().route();
     if let Some(endpoint) = external().next() {
-        let route = RouteMessageBuilder::<Ipv4Addr>::new().gateway(endpoint.gateway).build();
+        let route = RouteMessageBuilder::<Ipv4Addr>::new_static().gateway(endpoint.gateway).build();
         ignore_already_exists(routes.add(route).execute().await).map_err(io::Error::other)?;
     }
     if let Some(ipv6) = external().find_map(|endpoint| endpoint.v6) {
-        let route = RouteMessageBuilder::<Ipv6Addr>::new().gateway(ipv6.gateway).build();
+        let route = RouteMessageBuilder::<Ipv6Addr>::new_static().gateway(ipv6.gateway).build();
         ignore_already_exists(routes.add(route).execute().await).map_err(io::Error::other)?;
     }
     Ok(())

@@ -28,15 +28,15 @@ pub(super) async fn overlay_mtu_bytes(host: &Handle, address: Option<IpAddr>) ->
 async fn link_mtu_bytes(host: &Handle, address: Option<IpAddr>) -> Option<u32> {
     let address = address?;
     let prefix_len = if address.is_ipv4() { 32 } else { 128 };
-    let mut request = RouteMessageBuilder::<IpAddr>::new().destination_prefix(address, prefix_len).ok()?.build();
+    let mut request = RouteMessageBuilder::<IpAddr>::new().destination_prefix(address, prefix_len).build();
     // Without this flag, the kernel names the loopback interface for the host's own addresses.
     request.header.flags = RouteFlags::FibMatch;
-    let route = host.route().get(request).execute().try_next().await.ok()??;
+    let route = host.route().lookup(request).ok()?.execute().try_next().await.ok()??;
     let index = route.attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Oif(index) if *index != LOOPBACK_INDEX => Some(*index),
         _ => None,
     })?;
-    let link = host.link().get().match_index(index).execute().try_next().await.ok()??;
+    let link = host.link().dump().match_ifindex(index).execute().try_next().await.ok()??;
     link.attributes.iter().find_map(|attribute| match attribute {
         LinkAttribute::Mtu(bytes) => Some(*bytes),
         _ => None,

@@ -6,9 +6,10 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsRawFd as _;
 
+use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::neighbour::{NeighbourFlags, NeighbourState};
 use rtnetlink::packet_route::route::RouteMessage;
-use rtnetlink::{Handle, LinkUnspec, LinkVxlan, RouteMessageBuilder};
+use rtnetlink::{Handle, LinkUnspec, LinkVxlan, NeighbourMessageBuilder, RouteMessageBuilder};
 use skep_host_net::{Netlink, Netns, allow_ipv6_in, has_ipv6, ignore_already_exists, link_index};
 use skep_model::NodeId;
 
@@ -128,7 +129,7 @@ impl Vxlan {
 
     async fn remove(&mut self, netlink: &Netlink) -> io::Result<()> {
         if let Some(index) = link_index(netlink.handle(), DEVICE).await {
-            netlink.handle().link().del(index).execute().await.map_err(io::Error::other)?;
+            netlink.handle().link().del_ifindex(index).execute().await.map_err(io::Error::other)?;
         }
         *self = Self::default();
         Ok(())
@@ -141,19 +142,20 @@ impl Vxlan {
         desired: &VxlanState,
     ) -> Result<(), rtnetlink::Error> {
         for (&number, peer) in desired.peers.iter().filter(|(n, peer)| self.applied.peers.get(n) != Some(peer)) {
-            let entry = handle.neighbours().add_bridge(index, &peer.mac).destination(peer.host);
-            entry.flags(NeighbourFlags::Own).replace().execute().await?;
+            let entry = NeighbourMessageBuilder::new().ifindex(index).link_layer_address(&peer.mac);
+            let forwarding = entry.clone().family(AddressFamily::Bridge).destination(peer.host);
+            handle.neighbour().replace(forwarding.flags(NeighbourFlags::Own).build()).execute().await?;
             let v6 = has_ipv6().then(|| next_hop_v6(number).into());
             for hop in [Some(next_hop(number).into()), v6].into_iter().flatten() {
-                let hop = handle.neighbours().add(index, hop).link_layer_address(&peer.mac);
-                hop.state(NeighbourState::Permanent).replace().execute().await?;
+                let hop = entry.clone().destination(hop).state(NeighbourState::Permanent);
+                handle.neighbour().replace(hop.build()).execute().await?;
             }
             add_return_route(handle, if peer.fits { index } else { tunnel }, number, mark(number)).await?;
         }
         for (&address, &via) in desired.addresses.iter().filter(|(a, via)| self.applied.addresses.get(a) != Some(via)) {
             match via {
                 PeerTransport::Vxlan(peer) => {
-                    handle.route().add(route(index, address, Some(peer))).replace().execute().await?
+                    handle.route().replace(route(index, address, Some(peer))).execute().await?
                 }
                 // The route of the subnet leads to the tunnel. Ignore errors: there may be no other.
                 PeerTransport::Tunnel => drop(handle.route().del(route(index, address, None)).execute().await),
@@ -173,11 +175,13 @@ impl Vxlan {
 fn route(device: u32, address: IpAddr, peer: Option<PeerIndex>) -> RouteMessage {
     match address {
         IpAddr::V4(address) => {
-            let to = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(address, 32).output_interface(device);
+            let to =
+                RouteMessageBuilder::<Ipv4Addr>::new_static().destination_prefix(address, 32).output_interface(device);
             peer.map_or_else(|| to.clone(), |peer| to.clone().gateway(next_hop(peer)).onlink()).build()
         }
         IpAddr::V6(address) => {
-            let to = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(address, 128).output_interface(device);
+            let to =
+                RouteMessageBuilder::<Ipv6Addr>::new_static().destination_prefix(address, 128).output_interface(device);
             peer.map_or_else(|| to.clone(), |peer| to.clone().gateway(next_hop_v6(peer)).onlink()).build()
         }
     }
@@ -197,11 +201,11 @@ async fn ensure_device(netlink: &Netlink, netns: &Netns, desired: &VxlanState) -
     if has_ipv6() {
         allow_ipv6_in(netns, DEVICE.to_owned()).await?;
     }
-    let link = LinkUnspec::new_with_index(index).mtu(desired.mtu_bytes).up().build();
+    let link = LinkUnspec::new_with_ifindex(index).mtu(desired.mtu_bytes).up().build();
     // The kernel binds the UDP port when the device goes up.
     let cannot_listen = |error| io::Error::other(format!("cannot start VXLAN on UDP port {}: {error}", desired.port));
     handle.link().set(link).execute().await.map_err(cannot_listen)?;
-    ignore_already_exists(handle.address().add(index, NODE_ADDRESS.into(), 32).execute().await)
+    ignore_already_exists(handle.address().add_ip(index, NODE_ADDRESS.into(), 32).execute().await)
         .map_err(io::Error::other)?;
     Ok(index)
 }

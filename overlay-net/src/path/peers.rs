@@ -437,6 +437,8 @@ pub(crate) const SILENCE_SECS_MAX: u64 = 6;
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use boringtun::noise::TunnResult;
 
     use super::headers::PROTOCOL_TCP;
@@ -621,7 +623,7 @@ mod tests {
         let TunnResult::WriteToNetwork(reply) = inbound.decapsulate(None, request, &mut reply) else {
             panic!("no reply")
         };
-        assert!(matches!(outbound.decapsulate(None, reply, &mut end), TunnResult::WriteToNetwork(_)));
+        assert_matches!(outbound.decapsulate(None, reply, &mut end), TunnResult::WriteToNetwork(_));
         drop(outbound);
         assert!(peer.pairs[0].last_handshake().is_some());
         assert!(peer.silence() > Duration::ZERO);

@@ -5,7 +5,6 @@
 //! libcontainer needs, and replaces the original through `[patch.crates-io]` in the workspace's
 //! `Cargo.toml`.
 
-use std::convert::Infallible;
 use std::fmt;
 use std::os::fd::RawFd;
 
@@ -30,7 +29,7 @@ impl std::error::Error for CriuError {}
 
 /// A connection to CRIU, which cannot be created.
 #[derive(Debug)]
-pub struct Criu(Infallible);
+pub struct Criu(!);
 
 macro_rules! methods {
     ($($name:ident($($argument:ty),*) $(-> $result:ty)?;)*) => {

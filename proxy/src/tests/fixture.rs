@@ -1,7 +1,6 @@
 //! A proxy without its confinement, tasks for it, and clients. All use real loopback sockets.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -269,7 +268,7 @@ pub(super) async fn start_echo(address: impl Into<SocketAddr>) -> u16 {
     address.port()
 }
 
-async fn echo(task: SocketAddr, request: Request<Incoming>) -> Result<Response<TestBody>, Infallible> {
+async fn echo(task: SocketAddr, request: Request<Incoming>) -> Result<Response<TestBody>, !> {
     let (head, body) = request.into_parts();
     let line = format!("{} {} {:?}", head.method, head.uri, head.version);
     let response = Response::builder().header("task", task.ip().to_string()).header("content-type", "text/plain");

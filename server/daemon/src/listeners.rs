@@ -206,7 +206,7 @@ fn serve_api<L: axum::serve::Listener<Addr: std::fmt::Debug>>(
     let (daemon, stop) = (daemon.clone(), daemon.stop.clone().cancelled_owned());
     let services = tower::service_fn(move |incoming: axum::serve::IncomingStream<'_, L>| {
         let service = skep_http::service(&daemon, peer_of(incoming.io(), incoming.remote_addr()));
-        std::future::ready(Ok::<_, std::convert::Infallible>(service))
+        std::future::ready(Ok::<_, !>(service))
     });
     let server = axum::serve(listener, services).with_graceful_shutdown(stop);
     servers.spawn(async move { drop(server.await) });

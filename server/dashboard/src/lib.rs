@@ -18,7 +18,6 @@ mod snapshot;
 mod terminal;
 mod visitor;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -154,12 +153,7 @@ impl Dashboard {
         }
     }
 
-    async fn answer(
-        self,
-        request: Request,
-        entrance: Entrance,
-        budget: ConnectionBudget,
-    ) -> Result<Response, Infallible> {
+    async fn answer(self, request: Request, entrance: Entrance, budget: ConnectionBudget) -> Result<Response, !> {
         let headers = request.headers().clone();
         let is_known = || guard::is_known(&self.daemon, &entrance, &headers);
         let response = async {
@@ -170,7 +164,7 @@ impl Dashboard {
     }
 
     /// Passes a request to the API or to the pages.
-    async fn route(self, mut request: Request, entrance: Entrance) -> Result<Response, Infallible> {
+    async fn route(self, mut request: Request, entrance: Entrance) -> Result<Response, !> {
         let has_token =
             request.headers().get(header::AUTHORIZATION).is_some_and(|it| it.as_bytes().starts_with(b"Bearer skep_"));
         let is_for_api = has_token || API_PREFIXES.iter().any(|prefix| request.uri().path().starts_with(prefix));

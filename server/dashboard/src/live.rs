@@ -1,6 +1,5 @@
 //! Sends a page again whenever it changes, as server-sent events.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -52,7 +51,7 @@ pub(crate) async fn follow(
     state: State,
     Extension(visitor): Extension<Visitor>,
     Query(query): Query<LiveQuery>,
-) -> Sse<impl Stream<Item = Result<Event, Infallible>>> {
+) -> Sse<impl Stream<Item = Result<Event, !>>> {
     let departure = visitor.departure();
     let follower = Follower { shared: state.0, visitor, page: Page::at(&query.page), sent: Arc::default() };
     let events = futures::stream::unfold(follower, |mut it| async { Some((Ok(it.next().await.ok()?), it)) });

@@ -1,7 +1,5 @@
 //! Sends the merged log of a service as server-sent events, each with a list of lines in JSON.
 
-use std::convert::Infallible;
-
 use axum::Extension;
 use axum::extract::{Path, Query};
 use axum::response::sse::{Event, KeepAlive, Sse};
@@ -32,7 +30,7 @@ pub(crate) async fn follow(
     Extension(visitor): Extension<Visitor>,
     Path(name): Path<String>,
     Query(query): Query<LogQuery>,
-) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, Failure> {
+) -> Result<Sse<impl Stream<Item = Result<Event, !>>>, Failure> {
     let grep = if query.search.is_empty() { String::new() } else { format!("(?i){}", regex::escape(&query.search)) };
     let [name, task, grep] = [name, query.task, grep].map(|text| escape(&text));
     let response = visitor

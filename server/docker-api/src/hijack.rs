@@ -160,7 +160,7 @@ impl AttachOptions {
             }
             ended(CloseReason::Output).await;
         });
-        let body = ReceiverStream::new(stream).map(Ok::<_, std::convert::Infallible>);
+        let body = ReceiverStream::new(stream).map(Ok::<_, !>);
         let mut response = Response::new(Body::from_stream(body));
         response.headers_mut().insert(header::CONTENT_TYPE, kind);
         response

@@ -106,7 +106,7 @@ pub(crate) fn container_logs(mut lines: LogStream, params: LogParams, details: S
 }
 
 pub(crate) fn response(frames: impl futures::Stream<Item = Bytes> + Send + 'static, raw: bool) -> Response {
-    let body = frames.map(Ok::<_, std::convert::Infallible>);
+    let body = frames.map(Ok::<_, !>);
     let mut response = Response::new(Body::from_stream(body));
     let kind = axum::http::HeaderValue::from_static(if raw {
         "application/vnd.docker.raw-stream"

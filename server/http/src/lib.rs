@@ -67,7 +67,7 @@ impl ForceQuery {
 pub struct RequestedVersion(pub u32);
 
 /// The HTTP service for one connection.
-pub type ApiService = BoxCloneSyncService<Request, Response, std::convert::Infallible>;
+pub type ApiService = BoxCloneSyncService<Request, Response, !>;
 
 /// Gives a daemon its routes, and puts the checks of access around them. Must be called before the first connection.
 pub fn set_routes(daemon: &Arc<DaemonState>, routes: RouteTable) {

@@ -259,7 +259,7 @@ pub(super) async fn forward_for_tasks(state: State, request: Request, next: Next
 /// Returns the other node that must handle a request for `path`, if any. If the operation is not
 /// forwarded, returns an error that names the node.
 async fn find_node(state: &DaemonState, path: &str) -> Result<Option<Node>, ApiError> {
-    let mut parts = path.strip_prefix("/skep/v1").unwrap_or(path).split('/').skip(1);
+    let mut parts = path.trim_prefix("/skep/v1").split('/').skip(1);
     let kind = parts.next();
     let name = parts.next();
     let operation = parts.next().unwrap_or_default();

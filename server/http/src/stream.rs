@@ -173,7 +173,7 @@ mod tests {
     use axum::Router;
     use axum::http::StatusCode;
     use axum::routing::put;
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::io::AsyncReadExt as _;
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;

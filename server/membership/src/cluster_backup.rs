@@ -198,6 +198,8 @@ async fn blocking<T: Send + 'static>(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -207,6 +209,6 @@ mod tests {
         let records = [SecretBytes::new(vec![4, 2]), SecretBytes::new(vec![4, 0])];
 
         let unsealed = ClusterState::unseal(&seal::seal(&key, &records), &key);
-        assert!(matches!(unsealed, Ok(Unsealed::OfDevelopmentBuild)), "{unsealed:?}");
+        assert_matches!(unsealed, Ok(Unsealed::OfDevelopmentBuild));
     }
 }

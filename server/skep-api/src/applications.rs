@@ -301,7 +301,7 @@ pub(crate) async fn read_deployment(
     let mut external_volumes = request.external_volumes;
     external_volumes.retain(|name| state.engine.volumes().get(name).is_err());
     let own_node = state.swarm.manager().await?.node();
-    let host_node = Some(own_node).filter(|_| request.has_host_files && caller.role() == Role::Admin);
+    let host_node = (request.has_host_files && caller.role() == Role::Admin).then_some(own_node);
     let mut project = request.project;
     if let Some(node) = host_node {
         directories::locate(&mut project, node);

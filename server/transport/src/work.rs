@@ -8,7 +8,6 @@
 //! its client, and the client also tries the address from which that connection comes (UDP hole punching, RFC 5128, 3.3).
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -144,7 +143,7 @@ impl PeerConnector for BulkEndpoint {
         })
     }
 
-    fn stay_reachable<'a>(&'a self, peer: &'a Peer) -> BoxFuture<'a, Infallible> {
+    fn stay_reachable<'a>(&'a self, peer: &'a Peer) -> BoxFuture<'a, !> {
         Box::pin(async move {
             loop {
                 // The client reports it if no way works.

@@ -49,7 +49,7 @@ impl Drivers {
         let Ok(entries) = std::fs::read_dir(&self.dir) else { return BTreeSet::new() };
         let name = |entry: std::fs::DirEntry| {
             let file = entry.file_name().into_string().ok()?;
-            let name = file.strip_suffix(".sock").unwrap_or(&file).to_owned();
+            let name = file.trim_suffix(".sock").to_owned();
             self.socket(&name).exists().then_some(name)
         };
         entries.flatten().filter_map(name).collect()

@@ -31,7 +31,7 @@ pub trait PeerConnector: Send + Sync + 'static {
     fn connect<'a>(&'a self, peer: &'a Peer, id: WorkId) -> BoxFuture<'a, Result<Box<dyn PeerStream>, String>>;
 
     /// Lets `peer` connect to this node, even if this node is behind NAT, until the future is dropped.
-    fn stay_reachable<'a>(&'a self, peer: &'a Peer) -> BoxFuture<'a, std::convert::Infallible>;
+    fn stay_reachable<'a>(&'a self, peer: &'a Peer) -> BoxFuture<'a, !>;
 }
 
 /// A [`PeerStream`] for threads that may block.

@@ -181,7 +181,7 @@ impl Worker {
 
     async fn run(&mut self) {
         let (mut next, mut delay, share) = (None, BACKOFF.0, rand::random());
-        for attempt in 0.. {
+        for attempt in 0..usize::MAX {
             let target = next.take().unwrap_or_else(|| self.managers[attempt % self.managers.len()].clone());
             next = self.session(&target).await.ok().filter(|leader| !leader.is_empty() && *leader != target);
             if std::mem::take(&mut self.is_connected) {

@@ -206,7 +206,7 @@ impl Files {
     /// Returns the sentence that says how to deploy changes.
     pub(super) fn next_step(&self, name: &str) -> String {
         let dir = &self.project.dir;
-        let files = self.paths.iter().map(|path| path.strip_prefix(dir).unwrap_or(path).display().to_string());
+        let files = self.paths.iter().map(|path| path.trim_prefix(dir).display().to_string());
         let defaults = local_host().and_then(|host| {
             ComposeSources::open(skep_compose::host::ComposeHost { current_dir: dir.clone(), ..host }, &[], &[])
         });

@@ -157,14 +157,14 @@ impl DemoCluster {
         switch
             .handle()
             .address()
-            .add(bridge, address(254).into(), PREFIX_LEN)
+            .add_ip(bridge, address(254).into(), PREFIX_LEN)
             .execute()
             .await
             .map_err(io::Error::other)?;
         for (host, namespaces) in &self.hosts {
             let port = host.to_string();
             let peer = LinkUnspec::new_with_name("eth0").setns_by_fd(namespaces.network.as_raw_fd()).build();
-            let pair = LinkVeth::new(&port, "eth0").set_info_data(InfoData::Veth(InfoVeth::Peer(peer)));
+            let pair = LinkVeth::new(&port, "eth0").set_info_data(InfoData::Veth(vec![InfoVeth::Peer(peer)]));
             add_link(&switch, pair.controller(bridge).up().build(), &port).await?;
             host.set_up_network(&namespaces.network).await?;
         }
@@ -244,7 +244,7 @@ impl DemoHost {
     /// Connects this host to the network, or cuts it off.
     pub(super) fn set_connected(self, is_connected: bool) -> anyhow::Result<()> {
         let network = linked_network(SWITCH_LINK)?;
-        let port = LinkUnspec::new_with_name(&self.to_string());
+        let port = LinkUnspec::new_with_name(self.to_string());
         let link = if is_connected { port.up() } else { port.down() };
         // Netlink calls are async but the caller is not, so create a temporary runtime.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -285,10 +285,10 @@ impl DemoHost {
         let index = link_index(netlink.handle(), "eth0")
             .await
             .ok_or_else(|| io::Error::other("the simulated host has no eth0 interface"))?;
-        let add = netlink.handle().address().add(index, self.address().into(), PREFIX_LEN);
+        let add = netlink.handle().address().add_ip(index, self.address().into(), PREFIX_LEN);
         add.execute().await.map_err(io::Error::other)?;
         for index in [LOOPBACK_INDEX, index] {
-            let up = LinkUnspec::new_with_index(index).up().build();
+            let up = LinkUnspec::new_with_ifindex(index).up().build();
             netlink.handle().link().set(up).execute().await.map_err(io::Error::other)?;
         }
         Ok(())

@@ -55,7 +55,7 @@ fn enter(users: &Path, root: &Path) -> io::Result<()> {
     // Change to `root` first: after entering the user namespace, this process may lack the
     // permission to look up that path.
     std::env::set_current_dir(root)?;
-    if !users.as_os_str().is_empty() {
+    if !users.is_empty() {
         skep_process::helper::enter_user_namespace(&fs::File::open(users)?)?;
     }
     nix::unistd::chroot(".")?;

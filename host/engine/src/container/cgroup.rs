@@ -113,7 +113,7 @@ impl Cgroup {
     /// Returns the cgroup's directory in the given cgroup hierarchy.
     pub(crate) fn dir(&self, hierarchy: &Path) -> PathBuf {
         let path = self.path();
-        hierarchy.join(path.strip_prefix("/").unwrap_or(&path))
+        hierarchy.join(path.trim_prefix("/"))
     }
 
     /// Returns the cgroup's path relative to the root of the hierarchy.

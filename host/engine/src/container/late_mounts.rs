@@ -86,7 +86,7 @@ pub(crate) fn take_hook(
 
 /// Returns the targets of the bind mounts that do not ask for `propagation`, such as `shared`.
 pub(crate) fn binds_without_propagation(mounts: &[Mount], propagation: &str) -> Vec<String> {
-    let asks_for_it = |option: &String| option.strip_prefix('r').unwrap_or(option) == propagation;
+    let asks_for_it = |option: &String| option.trim_prefix('r') == propagation;
     let binds = mounts.iter().filter(|mount| oci::is_bind(mount) && !mount.options().iter().flatten().any(asks_for_it));
     binds.map(|mount| oci::mount_target(mount).to_owned()).collect()
 }

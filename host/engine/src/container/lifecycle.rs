@@ -136,6 +136,8 @@ impl ContainerLifecycle {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::container::config::RestartPolicy;
 
@@ -167,7 +169,7 @@ mod tests {
     fn restart_policy_applies_unless_a_user_has_stopped_the_container() {
         let config = ContainerConfig { restart: RestartPolicy::Always, ..ContainerConfig::default() };
         let (action, state) = run(&config, [LifecycleEvent::Released(exit(0))]);
-        assert!(matches!(action, LifecycleAction::StartAfter(_)));
+        assert_matches!(action, LifecycleAction::StartAfter(_));
         assert_eq!(state, "restarting");
         let stopped = [LifecycleEvent::StopRequested, LifecycleEvent::Released(exit(0))];
         assert_eq!(run(&config, stopped), (LifecycleAction::None, "exited"));
@@ -175,7 +177,7 @@ mod tests {
         assert_eq!(run(&config, stopped_before_restart), (LifecycleAction::None, "exited"));
         let started_again =
             [LifecycleEvent::StopRequested, LifecycleEvent::StartRequested, LifecycleEvent::Released(exit(0))];
-        assert!(matches!(run(&config, started_again).0, LifecycleAction::StartAfter(_)));
+        assert_matches!(run(&config, started_again).0, LifecycleAction::StartAfter(_));
     }
 
     #[test]

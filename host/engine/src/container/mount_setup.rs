@@ -95,7 +95,7 @@ pub(crate) fn create_linked_targets(config: &ContainerConfig, root: &Path) -> io
             let other = Path::new(&other.target);
             other != target && target.starts_with(other)
         });
-        let inside = target.strip_prefix("/").unwrap_or(target);
+        let inside = target.trim_prefix("/");
         if is_inside_another || !root::has_dangling_link(root, inside) {
             continue;
         }

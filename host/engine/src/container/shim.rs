@@ -155,7 +155,7 @@ fn send_response(response: &ShimResponse) {
     let _ = io::stdout().write_all(&line);
 }
 
-fn start(dir: &Path) -> Result<std::convert::Infallible, StartFailure> {
+fn start(dir: &Path) -> Result<!, StartFailure> {
     leave_directory()?;
     let config: ShimConfig = read_json(&dir.join("shim.json"))?;
     // Start a new process session (`setsid`), to detach from the daemon's. The call fails if this
@@ -180,7 +180,7 @@ fn start(dir: &Path) -> Result<std::convert::Infallible, StartFailure> {
     let pid = result?;
     let fds = stdio.finish()?;
     send_response(&ShimResponse::Started { pid: pid.as_raw() });
-    Ok(become_watcher(dir, pid, &fds)?)
+    become_watcher(dir, pid, &fds)?
 }
 
 /// Leaves the daemon's working directory, whose file system could otherwise not be unmounted.
@@ -375,7 +375,7 @@ fn create_container(config: &ShimConfig, stdio: &ContainerStdio) -> Result<Pid, 
 
 /// Replaces this process with `skep shim-watch`. The new program inherits standard input, which is
 /// the socket on which clients attach.
-fn become_watcher(dir: &Path, pid: Pid, fds: &StdioFds) -> Result<std::convert::Infallible, String> {
+fn become_watcher(dir: &Path, pid: Pid, fds: &StdioFds) -> Result<!, String> {
     let text = |error: &dyn std::fmt::Display| error.to_string();
     let null = fs::OpenOptions::new().write(true).open("/dev/null").map_err(|error| text(&error))?;
     nix::unistd::dup2_stdout(&null).map_err(|error| text(&error))?;

@@ -157,7 +157,7 @@ fn resolve(path: &Path, mounted: &[MountPoint<'_>]) -> Option<ResolvedPath> {
                 can_change |= containing_mount(&resolved, mounted)?.0.can_change;
                 resolved.push(name);
                 let (mount, inside) = containing_mount(&resolved, mounted)?;
-                let source = mount.source.filter(|_| !inside.as_os_str().is_empty());
+                let source = mount.source.filter(|_| !inside.is_empty());
                 match source.map(|source| fs::read_link(source.join(inside))) {
                     Some(Ok(link)) if links < root::LINKS_MAX => {
                         resolved.pop();

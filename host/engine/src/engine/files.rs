@@ -251,7 +251,7 @@ impl Files {
         let is_new = container.state() == ContainerState::Created;
         let relative = |target: &str| {
             let resolved = root::resolve_in_root(&root, Path::new(target));
-            resolved.strip_prefix(dir).ok().filter(|path| !path.as_os_str().is_empty()).map(Path::to_owned)
+            resolved.strip_prefix(dir).ok().filter(|path| !path.is_empty()).map(Path::to_owned)
         };
         // These exist only after the first start.
         let own = container.dirs.etc_mounts(false).into_iter().map(|file| file.target);
@@ -490,13 +490,13 @@ fn name_in_archive(path: &str) -> std::ffi::OsString {
 
 /// Returns the metadata of a path within `root`. Does not follow a symlink at its end.
 fn stat(root: &Path, inside: &Path) -> io::Result<PathStat> {
-    let relative = inside.strip_prefix("/").unwrap_or(inside);
+    let relative = inside.trim_prefix("/");
     let (meta, name, link_target) = match relative.file_name() {
         None => (fs::metadata(root)?, "/".to_owned(), String::new()),
         Some(name) => {
             let parent = root::open_in_root(
                 root,
-                relative.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or_else(|| Path::new(".")),
+                relative.parent().filter(|parent| !parent.is_empty()).unwrap_or_else(|| Path::new(".")),
             )?;
             let path = Path::new("/proc/self/fd").join(parent.as_raw_fd().to_string()).join(name);
             let meta = fs::symlink_metadata(&path)?;

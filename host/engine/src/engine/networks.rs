@@ -765,7 +765,8 @@ impl Networks {
             self.local.update_dns().await;
             let connect_params = self.connect_params(net_config, in_swarm, ports.to_vec());
             let is_default_route = connect_params.is_default_route;
-            Some(self.provider()?.join(net_config.id, connect_params).await?).filter(|_| is_default_route)
+            let address = self.provider()?.join(net_config.id, connect_params).await?;
+            is_default_route.then_some(address)
         };
         self.local.publish_ports(net_config.id, forward_address).await?;
         Ok(forward_address)

@@ -36,7 +36,7 @@ impl ContainerTable {
     /// Finds a container by its id, its name, or a unique prefix of its id.
     pub(super) fn find(&self, name: &str) -> Result<Arc<Container>, EngineError> {
         let containers = self.lock();
-        let bare = name.strip_prefix('/').unwrap_or(name);
+        let bare = name.trim_prefix('/');
         let exact = containers.get(bare).or_else(|| containers.values().find(|container| container.has_name(bare)));
         let found = exact.cloned().or_else(|| {
             let mut matching = containers.range(bare.to_owned()..).take_while(|(id, _)| id.starts_with(bare));

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
@@ -118,12 +119,12 @@ fn insecure_registries_match_by_name_and_by_subnet() {
 #[test]
 fn credentials_are_parsed_from_the_header() {
     let read = |json: &str| Credentials::from_header(base64::prelude::BASE64_URL_SAFE_NO_PAD.encode(json).as_bytes());
-    assert!(matches!(Credentials::from_header(b""), Ok(Credentials::Anonymous)));
-    assert!(matches!(read("{}"), Ok(Credentials::Anonymous)));
+    assert_matches!(Credentials::from_header(b""), Ok(Credentials::Anonymous));
+    assert_matches!(read("{}"), Ok(Credentials::Anonymous));
     let basic = read(r#"{"username":"me","password":"secret","serveraddress":"x"}"#).unwrap();
-    assert!(matches!(&basic, Credentials::Basic { username, .. } if username == "me"));
+    assert_matches!(&basic, Credentials::Basic { username, .. } if username == "me");
     assert!(!format!("{basic:?}").contains("secret\""), "a password is never printed");
-    assert!(matches!(read(r#"{"identitytoken":"t"}"#), Ok(Credentials::Token(_))));
+    assert_matches!(read(r#"{"identitytoken":"t"}"#), Ok(Credentials::Token(_)));
     assert!(Credentials::from_header(b"%%%").is_err() && read("nonsense").is_err());
 }
 

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -141,9 +142,9 @@ async fn errors_name_their_cause() {
         assert!(error.contains(expected), "{error}");
     }
     let mut client = client(serve(|_| ("200".into(), "{}".into())), Credentials::Anonymous).await;
-    assert!(matches!(client.manifest(&Digest::of(b"")).await, Err(RegistryError::Invalid(_))));
+    assert_matches!(client.manifest(&Digest::of(b"")).await, Err(RegistryError::Invalid(_)));
     client.root.set_scheme("https").unwrap();
-    assert!(matches!(client.manifest("latest").await, Err(RegistryError::NoTls)));
+    assert_matches!(client.manifest("latest").await, Err(RegistryError::NoTls));
 }
 
 #[tokio::test]
@@ -196,7 +197,7 @@ async fn mirrors_never_receive_credentials() {
     let (config, reference, mirror) = (RegistryConfig::default(), "app".parse().unwrap(), format!("http://{mirror}"));
     let access = RegistryAccess::unrestricted(password());
     let client = RegistryClient::connect(&config, &reference, Some(&mirror), TokenScope::Pull, &access).await;
-    assert!(matches!(client.unwrap().manifest("latest").await, Err(RegistryError::NoCredentials)));
+    assert_matches!(client.unwrap().manifest("latest").await, Err(RegistryError::NoCredentials));
 }
 
 #[tokio::test]

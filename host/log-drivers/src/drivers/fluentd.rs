@@ -170,6 +170,8 @@ impl LogProtocol for Encoder {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::Stream;
     use crate::drivers::protocol::LinePart;
@@ -218,7 +220,7 @@ mod tests {
         assert_eq!(at("logs.example"), LogServerAddress::Tcp("logs.example:24224".into()));
         assert_eq!(at("tcp://logs.example:1"), LogServerAddress::Tcp("logs.example:1".into()));
         assert_eq!(at("unix:///run/fluentd.sock"), LogServerAddress::Unix("/run/fluentd.sock".into()));
-        assert!(matches!(at("tls://logs.example:1"), LogServerAddress::Tls(_, tls) if tls.server == "logs.example"));
+        assert_matches!(at("tls://logs.example:1"), LogServerAddress::Tls(_, tls) if tls.server == "logs.example");
         for (key, value) in [
             ("fluentd-address", "http://h:1"),
             ("fluentd-address", "unix://run"),

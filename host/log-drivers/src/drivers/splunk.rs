@@ -93,7 +93,7 @@ impl SplunkConfig {
 fn address(options: &DriverOptions<'_>, skips_verification: bool) -> Result<(String, LogServerAddress), &'static str> {
     const RULE: &str = "required option: must be https://HOST:PORT or http://HOST:PORT, without a path";
     let (scheme, rest) = options.get("splunk-url").split_once("://").ok_or(RULE)?;
-    let host = rest.strip_suffix('/').unwrap_or(rest);
+    let host = rest.trim_suffix('/');
     let at = with_port(host, PORT).filter(|_| !host.contains(['/', '?', '@'])).ok_or(RULE)?;
     let address = match scheme {
         "http" => LogServerAddress::Tcp(at),

@@ -1,5 +1,6 @@
 //! Cloudflare, against a server that follows the documentation of its API.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
@@ -68,7 +69,7 @@ async fn handle(
         return (StatusCode::OK, Json(json!({"result": {"id": id}})));
     }
     let mut record: Value = serde_json::from_str(&body).unwrap();
-    assert!(matches!(record["ttl"].as_u64().unwrap(), 1 | 60..=86_400));
+    assert_matches!(record["ttl"].as_u64().unwrap(), 1 | 60..=86_400);
     let mut others = records.iter().filter(|other| other["name"] == record["name"]);
     if others.any(|other| other["type"] == "CNAME" || record["type"] == "CNAME") {
         return failure(StatusCode::BAD_REQUEST, 81053, "A record with that host already exists");
@@ -123,6 +124,6 @@ async fn errors_say_what_to_fix_without_the_token() {
     let (provider, _) = start("hunter2").await;
     assert_fails(provider.check().await, "Bearer [token], code 9109): use an API token with the permissions");
     assert!(!format!("{provider:?}").contains("hunter2"));
-    assert!(matches!(start("busy").await.0.check().await, Err(Error::RateLimited { .. })));
+    assert_matches!(start("busy").await.0.check().await, Err(Error::RateLimited { .. }));
     assert_fails(start("flood").await.0.check().await, "too large");
 }

@@ -30,7 +30,7 @@ fn number_in(attributes: &Attributes<'_>, kind: u16) -> Option<u32> {
 
 fn text_in(attributes: &Attributes<'_>, kind: u16) -> Option<String> {
     let bytes = attributes.get(&kind)?;
-    Some(String::from_utf8_lossy(bytes.strip_suffix(&[0]).unwrap_or(bytes)).into_owned())
+    Some(String::from_utf8_lossy(bytes.trim_suffix(&[0])).into_owned())
 }
 
 /// The structure of a table in the kernel.

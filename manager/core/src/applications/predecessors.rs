@@ -264,7 +264,7 @@ impl<'a> Search<'a> {
             let mut volumes = self.unmounted(other).into_iter();
             let Some(volume) = volumes.find(|volume| volume.name.strip_prefix(name) == Some(key)) else { continue };
             let is_same_mount = |(service, target): &(&str, &str)| {
-                let key = service.strip_prefix(&self.application.name).unwrap_or(service);
+                let key = service.trim_prefix(&self.application.name);
                 volume.targets.get(&format!("{name}{key}")).is_some_and(|old| old == target)
             };
             if other.project_id == *id {

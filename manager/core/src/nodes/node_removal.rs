@@ -109,6 +109,7 @@ fn step(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::time::Duration;
 
     use skep_model::managed_volume::{CopyState, TrashId, TrashReason, VolumeCopy, VolumeUser};
@@ -256,8 +257,7 @@ mod tests {
 
         world.handover_error = Some("no space left".to_owned());
         world.remove(3, false).unwrap();
-        assert!(
-            matches!(&world.node(3).removal, Some(NodeRemoval::Failed(reason)) if reason.contains("no space left"))
+        assert_matches!(&world.node(3).removal, Some(NodeRemoval::Failed(reason)) if reason.contains("no space left")
         );
         world.remove(3, true).unwrap();
         assert_eq!((world.tables.nodes.len(), lost(&world)), (2, 1));
@@ -267,7 +267,7 @@ mod tests {
         world.remove(4, false).unwrap();
         world.change(4, |node| node.status.state = NodeState::Down);
         world.settle();
-        assert!(matches!(&world.node(4).removal, Some(NodeRemoval::Failed(reason)) if reason.contains("went down")));
+        assert_matches!(&world.node(4).removal, Some(NodeRemoval::Failed(reason)) if reason.contains("went down"));
         world.remove(4, false).unwrap();
         assert_eq!((world.tables.nodes.len(), lost(&world)), (1, 2));
     }

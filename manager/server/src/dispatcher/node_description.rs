@@ -173,6 +173,8 @@ pub(super) fn check_keys(tables: &Tables, node: &Node) -> Result<(), Description
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use skep_model::Timestamp;
     use skep_model::node::{NodeCsiInfo, NodeVolume, testing};
     use skep_raft_store::Transaction;
@@ -215,7 +217,7 @@ mod tests {
             assert_eq!(read(&description(&[1], addr)), Err(DescriptionError::Address(addr.to_owned())));
         }
         let long = NodeDescription { hostname: "n".repeat(DESCRIPTION_LEN_MAX), ..NodeDescription::default() };
-        assert!(matches!(read(&long), Err(DescriptionError::TooLong(_))));
+        assert_matches!(read(&long), Err(DescriptionError::TooLong(_)));
         let long_name = NodeDescription { hostname: "n".repeat(256), ..NodeDescription::default() };
         assert_eq!(read(&long_name), Err(DescriptionError::Hostname(256)));
         let csi = vec![NodeCsiInfo { node_id: "n".repeat(257), ..NodeCsiInfo::default() }];

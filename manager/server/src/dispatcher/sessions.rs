@@ -93,6 +93,8 @@ impl Sessions {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -107,13 +109,13 @@ mod tests {
         let start = Instant::now();
         let mut sessions = Sessions::default();
         let Claim::Granted(replaced) = sessions.claim(session(1, 1), SILENCE_MAX, start) else { panic!() };
-        assert!(matches!(sessions.claim(session(2, 2), SILENCE_MAX, start), Claim::Undecided));
+        assert_matches!(sessions.claim(session(2, 2), SILENCE_MAX, start), Claim::Undecided);
 
         sessions.record_message(session(1, 1), start + SECOND);
-        assert!(matches!(sessions.claim(session(3, 2), SILENCE_MAX, start + SILENCE_MAX), Claim::Refused));
+        assert_matches!(sessions.claim(session(3, 2), SILENCE_MAX, start + SILENCE_MAX), Claim::Refused);
         assert!(!replaced.is_cancelled());
 
-        assert!(matches!(sessions.claim(session(4, 2), SILENCE_MAX, start + SECOND + SILENCE_MAX), Claim::Granted(_)));
+        assert_matches!(sessions.claim(session(4, 2), SILENCE_MAX, start + SECOND + SILENCE_MAX), Claim::Granted(_));
         assert!(replaced.is_cancelled());
     }
 
@@ -127,6 +129,6 @@ mod tests {
         assert!(!replaced.is_cancelled());
 
         sessions.end(session(2, 1));
-        assert!(matches!(sessions.claim(session(3, 2), SILENCE_MAX, now), Claim::Granted(_)));
+        assert_matches!(sessions.claim(session(3, 2), SILENCE_MAX, now), Claim::Granted(_));
     }
 }

@@ -144,7 +144,7 @@ async fn write_all(store: &Store, mut reports: mpsc::Receiver<QueuedReport>) {
             merge(&mut newest, report);
             permits.push(permit);
         }
-        let written = store.update(|tables| Ok::<_, std::convert::Infallible>(transaction(tables, &newest)));
+        let written = store.update(|tables| Ok::<_, !>(transaction(tables, &newest)));
         match written.await {
             Ok(rest) => {
                 newest = rest.map_or_else(LatestStatuses::new, |first| newest.split_off(&first));

@@ -296,7 +296,7 @@ fn marker_name(host: &str) -> String {
 
 /// Returns the name at which a CA looks for the challenge of a host (RFC 8555, section 8.4).
 fn challenge_name(host: &str) -> String {
-    format!("_acme-challenge.{}", host.strip_prefix("*.").unwrap_or(host))
+    format!("_acme-challenge.{}", host.trim_prefix("*."))
 }
 
 /// Returns the addresses of a name. They are empty if it does not resolve.

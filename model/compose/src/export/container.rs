@@ -16,7 +16,7 @@ pub(super) fn first_keys(container: &ContainerSpec) -> Entry {
         Some((name, _)) if name.rsplit('/').next().is_some_and(|last| last.contains(':')) => name,
         _ => &container.image,
     };
-    let mut entry = Entry::default().with("image", image.strip_suffix(":latest").unwrap_or(image));
+    let mut entry = Entry::default().with("image", image.trim_suffix(":latest"));
     if container.command == [""] {
         entry.insert("entrypoint", Vec::<String>::new());
     } else {

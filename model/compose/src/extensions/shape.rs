@@ -42,7 +42,7 @@ impl Key {
 
     /// Returns the whole doc comment.
     pub(crate) fn text(&self) -> String {
-        let lines: Vec<&str> = self.doc.iter().map(|line| line.strip_prefix(' ').unwrap_or(line)).collect();
+        let lines: Vec<&str> = self.doc.iter().map(|line| line.trim_prefix(' ')).collect();
         lines.join("\n")
     }
 

@@ -105,8 +105,8 @@ impl RemoteRoute {
         let words = [self.link, frame_len, segment_len, self.tcp_only.into(), family.cast_unsigned()];
         let mut bytes = [0; REMOTE_LEN];
         bytes[..8].copy_from_slice(&local_value(self.network));
-        for (word, to) in words.iter().zip(bytes[8..28].chunks_exact_mut(4)) {
-            to.copy_from_slice(&word.to_ne_bytes());
+        for (word, to) in words.iter().zip(bytes[8..28].as_chunks_mut().0) {
+            *to = word.to_ne_bytes();
         }
         match self.next_hop {
             IpAddr::V4(hop) => bytes[28..32].copy_from_slice(&hop.octets()),

@@ -1,12 +1,13 @@
 //! Fuzz tests for datagrams that other nodes or attackers send to the data path.
 
+use std::assert_matches;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixDatagram;
 use std::sync::{LazyLock, Mutex, PoisonError};
 
 use blake2::digest::consts::U16;
-use blake2::digest::{Digest as _, Mac};
+use blake2::digest::{Digest as _, KeyInit as _, Mac as _};
 use blake2::{Blake2s256, Blake2sMac};
 use boringtun::x25519::{PublicKey, StaticSecret};
 use skep_model::{IpSubnet, NodeId, SecretBytes};
@@ -94,13 +95,13 @@ fn connect_peer(tunnels: &Tunnels) -> Tunn {
     let peers = tunnels.peers();
     let mut inbound = peers.get(PEER).unwrap().preferred().unwrap().tunnel(TunnelDirection::Inbound);
     let TunnResult::WriteToNetwork(reply) = inbound.decapsulate(None, request, &mut reply) else { panic!("no reply") };
-    assert!(matches!(outbound.decapsulate(None, reply, &mut keepalive), TunnResult::WriteToNetwork(_)));
+    assert_matches!(outbound.decapsulate(None, reply, &mut keepalive), TunnResult::WriteToNetwork(_));
     outbound
 }
 
 fn encrypted(peer: &mut Tunn, packet: &[u8]) -> Vec<u8> {
     let mut datagram = vec![0; packet.len() + ENCRYPTION_OVERHEAD];
-    assert!(matches!(peer.encapsulate(packet, &mut datagram), TunnResult::WriteToNetwork(_)));
+    assert_matches!(peer.encapsulate(packet, &mut datagram), TunnResult::WriteToNetwork(_));
     datagram
 }
 
@@ -172,7 +173,7 @@ fn with_mac1(datagram: &[u8]) -> Vec<u8> {
         static KEY: LazyLock<PublicKey> = LazyLock::new(|| PublicKey::from(&StaticSecret::from(OWN_KEY)));
         let key = Blake2s256::new_with_prefix(b"mac1----").chain_update(KEY.as_bytes()).finalize();
         let (message, macs) = signed.split_at_mut(datagram.len() - 32);
-        let mac = <Blake2sMac<U16> as Mac>::new_from_slice(&key).unwrap().chain_update(message);
+        let mac = Blake2sMac::<U16>::new_from_slice(&key).unwrap().chain_update(message);
         macs[..16].copy_from_slice(&mac.finalize().into_bytes());
     }
     signed

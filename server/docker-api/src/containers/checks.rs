@@ -37,7 +37,7 @@ pub(super) fn check(CreateRequest { config, host }: &CreateRequest) -> Result<()
     }
     for name in host.cap_add.iter().chain(&host.cap_drop) {
         let bare = name.to_ascii_uppercase();
-        let bare = bare.strip_prefix(CAPABILITY_PREFIX).unwrap_or(&bare);
+        let bare = bare.trim_prefix(CAPABILITY_PREFIX);
         if bare != "ALL" && !skep_engine::is_capability(bare) {
             return reject(format!("invalid capability: {name:?}: use names such as NET_ADMIN, or ALL"));
         }

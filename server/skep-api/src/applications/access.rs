@@ -70,7 +70,7 @@ fn domain(text: &str) -> Result<String, ApiError> {
     if !route.path.is_empty() {
         return Err(ApiError::bad_request(format!("invalid domain {text:?}: a path cannot be granted by itself")));
     }
-    skep_model::route::check_host(route.host.strip_prefix("*.").unwrap_or(&route.host))
+    skep_model::route::check_host(route.host.trim_prefix("*."))
         .map_err(|reason| ApiError::bad_request(format!("invalid domain {text:?}: {reason}")))?;
     Ok(route.host)
 }

@@ -25,7 +25,7 @@ impl Document {
     /// Starts to describe an operation. By default, its request and its response have no body.
     pub(super) fn operation(&mut self, method: &'static str, path: &str, summary: &str) -> Operation<'_> {
         let path = format!("{}{}", super::PREFIX, path.replace("{*", "{"));
-        let names = path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
+        let names = path.split('/').filter_map(|part| part.strip_circumfix('{', '}'));
         let parameter =
             |name: &str| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}});
         let parameters: Vec<Value> = names.map(parameter).collect();

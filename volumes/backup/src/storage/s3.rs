@@ -248,7 +248,8 @@ impl Storage for S3 {
         if response.code() == "NoSuchBucket" {
             let response = self.send(|bucket| {
                 let action = bucket.create_bucket(&self.credentials);
-                self.client.put(action.sign(SIGNATURE_LIFETIME)).body(action.body())
+                // Only a region with control characters has no body, and no server accepts its signature.
+                self.client.put(action.sign(SIGNATURE_LIFETIME)).body(action.body().unwrap_or_default())
             })?;
             return self.require_success("create the bucket of", response).map(drop);
         }
@@ -268,7 +269,8 @@ impl Storage for S3 {
             let page = self.parse_page(self.request_page(&path, parameter)?)?;
             files.extend(page.contents.iter().filter_map(|object| {
                 let name = Name::parse(kind, object.key.strip_prefix(&self.prefix)?)?;
-                let modified = object.last_modified.as_deref().and_then(Timestamp::parse).unwrap_or_default();
+                let modified = object.last_modified.and_then(|time| time.try_into().ok());
+                let modified = modified.map_or_default(Timestamp::from_system);
                 Some(Listed { name, size_bytes: object.size.unwrap_or_default(), modified })
             }));
             match page.next_continuation_token {

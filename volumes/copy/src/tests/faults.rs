@@ -96,7 +96,7 @@ struct CancelAfter(AtomicUsize);
 
 impl Observer for CancelAfter {
     fn is_cancelled(&self) -> bool {
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_err()
+        self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_err()
     }
 
     fn set_progress(&self, _: u64, _: u64) {}

@@ -1,5 +1,7 @@
 //! Tests that a sender can neither reach files outside of the copy nor fill the disk.
 
+use std::assert_matches;
+
 use super::*;
 use crate::attributes::Attributes;
 use crate::{Report, Special};
@@ -77,7 +79,7 @@ fn hostile_sender_changes_nothing_outside_of_the_target() {
 fn sender_cannot_finish_a_new_copy_without_a_pass() {
     let updates = [Update::Begin { tokens: vec![None], may_compare: true }, Update::Finish(Report::default())];
     let error = Pair::new().receive_recorded(&updates).unwrap_err();
-    assert!(matches!(error, CopyError::Protocol(_)), "{error}");
+    assert_matches!(error, CopyError::Protocol(_), "{error}");
 }
 
 #[test]
@@ -95,6 +97,6 @@ fn sender_that_lies_about_its_size_does_not_fill_the_disk() {
     updates.extend((0..42 * MIB).step_by(bytes.len()).map(|offset| Update::Data { offset, bytes: &bytes }));
 
     let error = pair.receive_recorded(&updates).unwrap_err();
-    assert!(matches!(error, CopyError::DiskFull), "{error}");
+    assert_matches!(error, CopyError::DiskFull, "{error}");
     assert!(fs::metadata(pair.to.copy.dir.join("f")).unwrap().len() <= 39 * MIB);
 }

@@ -1,5 +1,7 @@
 //! Tests which commits of a repository are deployed. The tests take the part of the leader's daemon.
 
+use std::assert_matches;
+
 use skep_model::GitSource;
 use skep_model::git::{CommitFacts, GitRunId, GitRunState, GitSpec};
 
@@ -199,7 +201,7 @@ fn new_leader_repeats_a_build_but_not_a_release_and_not_for_ever() {
     lab.release("bad");
     lab.pass(60);
     assert_eq!(lab.start(Lane::Main), None);
-    assert!(matches!(lab.state(), GitRunState::Failed(error) if error.starts_with("release 2 failed")));
+    assert_matches!(lab.state(), GitRunState::Failed(error) if error.starts_with("release 2 failed"));
 
     lab.check("main=c");
     assert_eq!(std::iter::from_fn(|| lab.start(Lane::Main)).take(9).count(), 3);

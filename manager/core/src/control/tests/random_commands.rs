@@ -156,7 +156,7 @@ impl Run {
                 Command::UpdateAccess { change, .. } => change.trust == Some(Trust::Trusted),
                 _ => false,
             };
-            confirmed = Some(application).filter(|_| user == ROOT && asks_for_trust);
+            confirmed = (user == ROOT && asks_for_trust).then_some(application);
             // After an admin's deployment, none of its services has an image of a deployer.
             let renewed = match &command {
                 Command::Deploy { deployment } if user == ROOT => {

@@ -1,5 +1,7 @@
 //! Tests backups and restores.
 
+use std::assert_matches;
+
 use skep_model::SecretBytes;
 use skep_model::backup::Location;
 use skep_model::schedule::Schedule;
@@ -134,7 +136,7 @@ fn nodes_only_get_credentials_for_their_own_work() {
     assert!((1..=3).all(|number| work(&lab, number).is_empty()));
     lab.run(VolumeCommand::BackUp { volumes: Vec::new() }).unwrap();
     assert!(work(&lab, 1).is_empty() && matches!(work(&lab, 2)[0].action, WorkAction::BackUp { .. }));
-    assert!(matches!(work(&lab, 3)[0].action, WorkAction::ServeRepository { access: Access::Append, .. }));
+    assert_matches!(work(&lab, 3)[0].action, WorkAction::ServeRepository { access: Access::Append, .. });
     let forged = WorkResult { id: work(&lab, 2)[0].id, outcome: Ok(WorkOutput::default()) };
     assert!(orders::record_result(&lab.world.tables, node(3), forged, lab.world.now).is_empty());
 }

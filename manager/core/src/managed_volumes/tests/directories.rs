@@ -196,7 +196,7 @@ fn earlier_bind_mount_becomes_the_first_copy() {
         let mut shop = with_data("shop", host);
         assert_eq!(lab.predecessors(&shop).is_empty(), host == Some(2));
         shop.answers.insert(DATA.into(), Some("/p/data".into()));
-        let inode = Some((4, 1)).filter(|_| host == Some(2));
+        let inode = (host == Some(2)).then_some((4, 1));
         assert_eq!(lab.deploy(shop), Ok(vec![CopyOrigin::Directory("/p/data".into(), inode)]));
         assert_eq!(lab.slots(), [2]);
     }

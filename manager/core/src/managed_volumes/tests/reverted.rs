@@ -1,5 +1,7 @@
 //! Tests nodes whose disk returns to an earlier state.
 
+use std::assert_matches;
+
 use skep_model::ManagedVolumeId;
 use skep_model::managed_volume::Generation;
 use skep_model::problem::ProblemSubject;
@@ -49,7 +51,7 @@ fn each_choice_for_a_reverted_copy_works_and_keeps_the_others() {
         assert_eq!((lab.slots().len(), lab.messages().as_str()), (1, ""));
         for copy in before {
             let state = lab.volume("data").copy(copy.id).map(|copy| copy.state);
-            assert!(matches!(state, Some(CopyState::Current | CopyState::Trashed)), "{choice}: {state:?}");
+            assert_matches!(state, Some(CopyState::Current | CopyState::Trashed), "{choice}: {state:?}");
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Tests the credentials of workers, damage in the target, other clusters and drills.
 
+use std::assert_matches;
+
 use skep_model::backup::{Location, S3Location, Share};
 use skep_model::schedule::Schedule;
 use skep_model::work::{Access, Damage, Place};
@@ -55,7 +57,7 @@ fn worker_reaches_s3_through_a_manager_and_another_one_takes_over() {
         let work = lab.work(2);
         assert!(!encoding::encode(&work).windows(7).any(|bytes| bytes == b"hunter2"));
         let WorkAction::BackUp { repository, copies, .. } = &work[0].action else { panic!("{work:?}") };
-        assert!(matches!(&repository.place, Place::Peer(peer) if peer.node == node(relay)), "{work:?}");
+        assert_matches!(&repository.place, Place::Peer(peer) if peer.node == node(relay), "{work:?}");
         let WorkAction::ServeRepository { access, expected, .. } = lab.work(relay).remove(0).action else { panic!() };
         assert_eq!((access, expected.unwrap().backups), (Access::Append, vec![copies[0].1.clone()]));
         lab.set_state(1, NodeState::Down);
@@ -75,7 +77,7 @@ fn lost_file_leads_to_a_check_and_the_damaged_backup_is_repeated() {
     lab.run(VolumeCommand::BackUp { volumes: Vec::new() }).unwrap();
     lab.answer(2, |output| output.damage.files = vec!["data/00".into()]);
     lab.answer(1, |_| ());
-    assert!(matches!(lab.work(1)[0].action, WorkAction::Verify { share: Some(_), may_repair: true, .. }));
+    assert_matches!(lab.work(1)[0].action, WorkAction::Verify { share: Some(_), may_repair: true, .. });
 
     let latest = lab.repository.iter().rfind(|backup| backup.volume == "data").unwrap().snapshot.clone();
     lab.answer(1, |output| output.damage = Damage { files: vec!["data/00".into()], snapshots: vec![latest.clone()] });

@@ -1,5 +1,6 @@
 //! Tests the decisions about certificates, with scripted results of requests.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -312,7 +313,7 @@ fn another_directory_gets_its_own_account_and_replaces_certificates() {
     world.expect(HOST, Valid, "");
     assert_eq!(world.tables.route_settings.iter().next().unwrap().accounts.len(), 2);
     world.answer(&order, Err(AcmeError::UnknownAccount));
-    assert!(matches!(world.next_request(), Request::Register { existing: None, .. }));
+    assert_matches!(world.next_request(), Request::Register { existing: None, .. });
 }
 
 #[test]

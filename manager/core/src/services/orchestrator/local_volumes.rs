@@ -221,6 +221,7 @@ fn describe_outage(since: Timestamp, now: Timestamp, wakeup: &mut NextWakeup) ->
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::sync::Arc;
 
     use skep_model::container::Mount;
@@ -347,7 +348,7 @@ mod tests {
 
         world.change(|service| service.spec.fresh_volumes = true);
         world.settle();
-        assert!(matches!(world.report_volumes()[..], [node] if node != home));
+        assert_matches!(world.report_volumes()[..], [node] if node != home);
     }
 
     #[test]

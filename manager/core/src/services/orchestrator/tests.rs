@@ -16,6 +16,7 @@ mod standbys;
 mod updates_without_room;
 mod world;
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -269,7 +270,7 @@ fn slot_with_two_tasks_keeps_one() {
             world.pass(Duration::from_secs(60));
             let left = world.live_tasks();
             let left: Vec<_> = left.map(|task| (task.spec.force_update, task.status.state)).collect();
-            assert!(matches!(left[..], [(_, TaskState::Running)]), "{order:?}, {case}: {left:?}");
+            assert_matches!(left[..], [(_, TaskState::Running)], "{order:?}, {case}: {left:?}");
         }
     }
 }
@@ -734,5 +735,5 @@ fn task_of_skep_up_stays_on_its_lost_node_until_another_node_may_run_it() {
 
     world.node(2, label);
     world.pass(Duration::from_secs(60));
-    assert!(matches!(runnable(&world)[..], [(_, Some(node))] if node == NodeId::from_u128(2)));
+    assert_matches!(runnable(&world)[..], [(_, Some(node))] if node == NodeId::from_u128(2));
 }

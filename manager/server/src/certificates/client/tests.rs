@@ -1,5 +1,6 @@
 //! Tests the client against a small server, for the parts of ACME that Debian's pebble lacks.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -90,7 +91,7 @@ async fn client_follows_renewal_information_and_rate_limits() {
     let renewal = Request::Order { login, host: HOST.into(), replaces: Some(chain_pem), uses_dns: false };
     for _ in 0..2 {
         let ordered = client.send(&renewal).await;
-        assert!(matches!(ordered, Ok(Reply::Ordered { challenge: None, .. })), "{ordered:?}");
+        assert_matches!(ordered, Ok(Reply::Ordered { challenge: None, .. }));
     }
     let limited = client.send(&renewal).await;
     let Err(AcmeError::RateLimited { retry_after, .. }) = limited else { panic!("{limited:?}") };
