@@ -25,19 +25,17 @@ impl std::fmt::Debug for TestCluster {
     }
 }
 
-/// Returns the path of the `skep` binary under test: `SKEP_BIN`, or the one that cargo built next
-/// to this program.
+/// Returns the path of the `skep` binary under test: `SKEP_BIN`, or the one that Cargo built
+/// with this program.
 #[must_use]
 pub fn program() -> PathBuf {
     if let Some(path) = std::env::var_os("SKEP_BIN") {
         return path.into();
     }
     let own = std::env::current_exe().expect("the path of this program is known");
-    let mut dir = own.parent().expect("a program has a parent directory");
-    if dir.ends_with("deps") {
-        dir = dir.parent().expect("deps has a parent directory");
-    }
-    dir.join("skep")
+    // Cargo puts programs into the directory of the profile, and tests somewhere below it.
+    let mut candidates = own.ancestors().skip(1).map(|dir| dir.join("skep"));
+    candidates.find(|path| path.is_file()).unwrap_or_else(|| own.with_file_name("skep"))
 }
 
 /// Returns how the names of the directories start that the process `pid` creates for its clusters.

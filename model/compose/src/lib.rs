@@ -57,3 +57,7 @@ mod comparison;
 mod fuzz;
 #[cfg(test)]
 mod tests;
+
+// Only the tests use it, but Cargo has no optional dev-dependencies.
+#[cfg(feature = "validation")]
+use jsonschema as _;
