@@ -24,8 +24,10 @@ use crate::readiness::await_response;
 
 const LIMIT_SECONDS: u64 = 30;
 
-fn connect(host: &Host) -> Docker {
-    Docker::connect_with_unix(&host.socket(), LIMIT_SECONDS, API_DEFAULT_VERSION).unwrap()
+/// Connects with the newest API version that both sides know. Bollard's default can be newer than Skep's.
+async fn connect(host: &Host) -> Docker {
+    let docker = Docker::connect_with_unix(&host.socket(), LIMIT_SECONDS, API_DEFAULT_VERSION).unwrap();
+    docker.negotiate_version().await.unwrap()
 }
 
 fn block_on<T>(work: impl Future<Output = T>) -> T {
@@ -64,7 +66,7 @@ fn bollard_runs_containers_and_attaches_to_their_streams() {
     host.start_daemon();
     host.import_busybox();
     block_on(async {
-        let docker = connect(host).negotiate_version().await.unwrap();
+        let docker = connect(host).await;
         assert_eq!(docker.ping().await.unwrap(), "OK");
         assert!(docker.version().await.unwrap().api_version.is_some());
         assert_eq!(docker.info().await.unwrap().driver.as_deref(), Some("overlay2"));
@@ -110,7 +112,7 @@ fn bollard_uses_execs_copies_stats_and_events() {
     host.start_daemon();
     host.import_busybox();
     block_on(async {
-        let docker = connect(host);
+        let docker = connect(host).await;
         let body = ContainerCreateBody {
             image: Some("busybox".into()),
             cmd: split_command("sleep 1000"),
@@ -170,7 +172,7 @@ fn bollard_manages_images_volumes_and_networks() {
     host.start_daemon();
     host.import_busybox();
     block_on(async {
-        let docker = connect(host);
+        let docker = connect(host).await;
         let context = archive("Dockerfile", "FROM busybox\nRUN echo built > /built\nCMD cat /built\n");
         let build = query::BuildImageOptionsBuilder::default().t("built:1").build();
         let output: Vec<_> =
@@ -235,7 +237,7 @@ fn bollard_manages_a_swarm_and_its_services() {
     let host = cluster.host(1);
     host.start_daemon();
     block_on(async {
-        let docker = connect(host);
+        let docker = connect(host).await;
         let init = SwarmInitRequest {
             advertise_addr: Some(host.addr().into()),
             listen_addr: Some("0.0.0.0:2377".into()),
@@ -298,7 +300,7 @@ fn bollard_builds_images_with_buildkit() {
     host.start_daemon();
     host.import_busybox();
     block_on(async {
-        let docker = connect(host);
+        let docker = connect(host).await;
         // Clients before Docker 23 send BuildKit builds over HTTP, with a separate session.
         let build = |session: &str, dockerfile: &str| {
             let options = query::BuildImageOptionsBuilder::default()

@@ -32,7 +32,22 @@ pub(super) async fn unsupported_version(Path(version): Path<String>) -> ApiError
         )
     } else {
         format!(
-            "client version {version} is too new. Maximum supported API version is 1.{MINOR_MAX}: set DOCKER_API_VERSION"
+            "client version {version} is too new. Maximum supported API version is 1.{MINOR_MAX}: let the client \
+             negotiate the version, or set DOCKER_API_VERSION=1.{MINOR_MAX}"
         )
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Some SDKs, such as bollard, ignore the environment variable.
+    #[tokio::test]
+    async fn client_that_is_too_new_learns_both_ways_to_use_an_older_version() {
+        let error = unsupported_version(Path("1.999".to_owned())).await.to_string();
+
+        assert!(error.starts_with("client version 1.999 is too new."), "{error}");
+        assert!(error.ends_with(&format!("negotiate the version, or set DOCKER_API_VERSION={API_VERSION}")), "{error}");
+    }
 }
