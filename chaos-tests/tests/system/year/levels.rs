@@ -48,16 +48,26 @@ pub(super) struct Levels(BTreeMap<String, [Vec<u64>; 3]>);
 impl Levels {
     /// Adds the values of a day, and writes all values and their charts.
     pub(super) fn measure(&mut self, cluster: &TestCluster) {
-        for (number, host) in cluster.hosts().enumerate() {
-            let output = terminal(host).ok(&format!("DIR={} CGROUP={}{MEASURE}", host.dir().display(), host.cgroup()));
-            for (value, name) in output.lines().filter_map(|line| line.split_once(' ')) {
-                self.0.entry(name.to_owned()).or_default()[number].push(value.parse().unwrap());
-            }
-        }
+        let outputs = cluster
+            .hosts()
+            .map(|host| terminal(host).ok(&format!("DIR={} CGROUP={}{MEASURE}", host.dir().display(), host.cgroup())));
+        self.add_day(&Vec::from_iter(outputs));
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/soak");
         std::fs::create_dir_all(&dir).unwrap();
         std::fs::write(dir.join("year.json"), serde_json::to_vec(&self.0).unwrap()).unwrap();
         std::fs::write(dir.join("year.svg"), self.chart()).unwrap();
+    }
+
+    /// Adds the output of [`MEASURE`] on each node. A level that is missing on a day is zero.
+    fn add_day(&mut self, outputs: &[impl AsRef<str>]) {
+        let today = self.0.values().next().map_or(0, |nodes| nodes[0].len());
+        self.0.values_mut().flatten().for_each(|days| days.push(0));
+        for (node, output) in outputs.iter().enumerate() {
+            for (value, name) in output.as_ref().lines().filter_map(|line| line.split_once(' ')) {
+                let nodes = self.0.entry(name.to_owned()).or_insert_with(|| std::array::repeat(vec![0; today + 1]));
+                nodes[node][today] = value.parse().unwrap();
+            }
+        }
     }
 
     /// Describes the levels that are usually higher in the last quarter than they ever were in the first half.
@@ -107,4 +117,19 @@ fn median(values: &[u64]) -> u64 {
     let mut sorted = values.to_vec();
     sorted.sort_unstable();
     sorted.get(sorted.len() / 2).copied().unwrap_or(0)
+}
+
+#[test]
+fn directory_that_stays_is_growth_but_a_temporary_one_is_not() {
+    let mut levels = Levels::default();
+    for day in 0..20 {
+        let directories = match day {
+            ..12 => "",
+            12 => "9000 KiB data/temporary",
+            _ => "9000 KiB data/leaked",
+        };
+        levels.add_day(&[format!("4 threads daemon\n{directories}")]);
+    }
+
+    assert_eq!(levels.growing(), ["KiB data/leaked: from 0 to 9000"]);
 }
