@@ -58,8 +58,10 @@ impl ClusterVersion {
     /// The version of the first release. Development builds have used lower numbers, and can therefore neither join a
     /// cluster nor be installed by an upgrade.
     pub const FIRST: Self = Self(10);
+    /// Nodes keep the containers of `skep up`, and apply all of their settings.
+    pub const COMPOSE_CONTAINERS: Self = Self(11);
     /// The highest version that this build supports.
-    pub const LATEST: Self = Self::FIRST;
+    pub const LATEST: Self = Self::COMPOSE_CONTAINERS;
 
     /// Returns an error if a binary that supports up to `supported` cannot be part of a cluster
     /// with this version.
