@@ -30,6 +30,12 @@ impl<'a> Dockerd<'a> {
     /// Starts Docker. Returns `None`, with a message, if this machine lacks it.
     #[must_use]
     pub fn install(host: &'a Host) -> Option<Self> {
+        Self::install_with(host, "")
+    }
+
+    /// Like [`install`](Self::install). `settings` are further entries of `daemon.json`, each followed by a comma.
+    #[must_use]
+    pub fn install_with(host: &'a Host, settings: &str) -> Option<Self> {
         let compose = repository().join("target/cli-plugins/docker-compose");
         if !programs().join("dockerd").exists() || !compose.exists() {
             skip("Docker's engine or its Compose plugin is missing: run make test-all");
@@ -42,7 +48,7 @@ impl<'a> Dockerd<'a> {
             .expect("the host has a directory");
         let (path, cgroup) = (dir.display(), host.cgroup());
         let config = format!(
-            r#"{{"data-root": "{path}/data", "exec-root": "{path}/exec", "pidfile": "{path}/pid",
+            r#"{{{settings} "data-root": "{path}/data", "exec-root": "{path}/exec", "pidfile": "{path}/pid",
                 "hosts": ["unix://{path}/sock"], "cgroup-parent": "{cgroup}/docker"}}"#
         );
         fs::write(dir.join("daemon.json"), config).expect("the host has a directory");
@@ -96,6 +102,15 @@ impl<'a> Dockerd<'a> {
             drop(child.wait());
         }
         processes::kill_by_path(&self.dir.join("exec/containerd/containerd.toml"));
+    }
+
+    /// Ends all that a power cut would end of Docker's containers. The daemon must have stopped.
+    pub fn end_containers(&self) {
+        // The shims go first, so that they record no exits.
+        processes::kill_by_path(&self.dir.join("exec"));
+        processes::clear_cgroups(&format!("{}/docker", self.host.cgroup()));
+        let dir = self.dir.display();
+        self.shell(&format!("grep -o ' {dir}/[^ ]*' /proc/mounts | sort -r | xargs -r umount -l; rm -r {dir}/exec"));
     }
 
     /// Stops Docker, and deletes all of its data.

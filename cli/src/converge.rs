@@ -255,7 +255,7 @@ fn assess(name: &str, service: &Service, tasks: &[&Task], options: &WaitArgs) ->
             .or_else(|| (is_updating && (current.is_empty() || is_stuck)).then_some(&update.message))
             .cloned()
             .unwrap_or_default(),
-        failures: describe(service, &failed),
+        failures: &describe(service, &failed) | &describe_past_failures(service, &all_current),
         failure,
     }
 }
@@ -293,10 +293,24 @@ fn describe(service: &Service, failed: &[&Task]) -> BTreeSet<TaskFailure> {
     failed.iter().map(failure).collect()
 }
 
+/// Describes the failures that have not ended their tasks.
+fn describe_past_failures(service: &Service, tasks: &[&Task]) -> BTreeSet<TaskFailure> {
+    let mut failures = BTreeSet::new();
+    for task in tasks {
+        for failure in task.status.past_failures.iter().filter(|failure| !failure.error.is_empty()) {
+            let name = format!("{}.{}", service.spec.name, task.slot);
+            failures.insert(TaskFailure { name, cause: failure.error.clone(), id: task.id.clone() });
+        }
+    }
+    failures
+}
+
 /// Returns whether the restart policy allows another attempt for the failed tasks.
 fn may_restart(spec: &TaskSpec, failed: &[&Task]) -> bool {
     let attempts = spec.restart_policy.as_ref().and_then(|policy| policy.max_attempts).filter(|&attempts| attempts > 0);
-    let failures_in_slot = |slot: u64| failed.iter().filter(|task| task.slot == slot).count() as u64;
+    let failures_in_slot = |slot: u64| -> u64 {
+        failed.iter().filter(|task| task.slot == slot).map(|task| task.status.restarts + 1).sum()
+    };
     let is_exhausted = |attempts| failed.iter().any(|task| failures_in_slot(task.slot) > attempts);
     condition(spec) != RestartCondition::None && !attempts.is_some_and(is_exhausted)
 }

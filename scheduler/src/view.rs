@@ -339,6 +339,12 @@ impl ClusterView {
         }
     }
 
+    /// Returns whether tasks of `service` keep failing on `node`.
+    #[must_use]
+    pub fn is_failing(&self, node: NodeId, service: ServiceId) -> bool {
+        self.find(node).is_some_and(|index| self.node(index).failing.contains(&service))
+    }
+
     /// Adds `count` identical tasks to the node at `index`.
     pub(crate) fn add_tasks(&mut self, index: NodeIndex, requirements: &TaskRequirements, count: u32) {
         let Some(view) = &mut self.nodes[index as usize] else { return };

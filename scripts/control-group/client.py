@@ -1,6 +1,6 @@
 """Places orders at a fixed rate, and prints "ID ok" or "ID failed" for each: client.py URL ORDERS-PER-SECOND
 
-While the file "with-photos" exists, each order has a photo.
+Each order has a photo, which is large while the file "large-photos" exists.
 """
 
 import os
@@ -12,13 +12,14 @@ from urllib.request import ProxyHandler, build_opener
 
 DURATION_MAX_SECONDS = 20 * 60
 TIMEOUT_SECONDS = 2
-PHOTO_BYTES = 3 << 20
+SMALL_PHOTO_BYTES = 1 << 10
+LARGE_PHOTO_BYTES = 3 << 20
 url, rate = sys.argv[1], int(sys.argv[2])
 opener = build_opener(ProxyHandler({}))
 
 
 def place(order):
-    photo_bytes = PHOTO_BYTES if os.path.exists("with-photos") else 0
+    photo_bytes = LARGE_PHOTO_BYTES if os.path.exists("large-photos") else SMALL_PHOTO_BYTES
     try:
         opener.open(f"{url}/{order}/{photo_bytes}", data=b"", timeout=TIMEOUT_SECONDS).close()
         result = "ok"

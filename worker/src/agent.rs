@@ -489,6 +489,7 @@ impl Agent {
         let id = task.id;
         let handle = RunnerHandle::new(&task);
         let runner = TaskRunner {
+            restarts: Restarts::new(&task),
             task,
             node: self.config.node,
             engine: self.config.engine.clone(),
@@ -501,7 +502,6 @@ impl Agent {
             stopping: self.stopping.clone(),
             leases: self.leases.clone(),
             leader: self.leader.clone(),
-            restarts: Restarts::default(),
             exits: self.config.exits.clone(),
             shutdown: self.config.shutdown.clone(),
             desired: handle.desired.subscribe(),

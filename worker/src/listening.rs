@@ -152,6 +152,17 @@ pub(crate) async fn is_server(pid: i32) -> bool {
     listeners(pid).await.iter().any(|socket| !socket.ip().is_loopback())
 }
 
+/// Returns whether other containers can send to a port of the container of process `pid`, by TCP or UDP.
+pub(crate) async fn has_any_port(pid: i32) -> bool {
+    let table = |name: &str| std::fs::read_to_string(format!("/proc/{pid}/net/{name}")).unwrap_or_default();
+    // Clients of UDP have sockets without a peer too, with ports that the kernel has chosen.
+    let is_fixed = |port: u16| port < EPHEMERAL_PORT_MIN;
+    let is_served = |socket: SocketAddr| !socket.ip().is_loopback() && is_fixed(socket.port());
+    table("udp").lines().filter_map(unconnected_socket).any(is_served)
+        || table("udp6").lines().filter_map(unconnected_port).any(is_fixed)
+        || is_server(pid).await
+}
+
 /// Returns whether the network namespace of process `pid` has TCP connections that no program has
 /// accepted yet.
 pub(crate) async fn has_backlog(pid: i32) -> bool {

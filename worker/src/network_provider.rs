@@ -51,15 +51,3 @@ pub(crate) async fn wait_until_gone(engine: &Engine, container: &str) {
         drop(state.wait_for(|state| !is_same_run(state)).await);
     }
 }
-
-/// Waits until the container whose network namespace `container` has joined runs again. Never returns if it was removed.
-pub(crate) async fn wait_until_back(engine: &Engine, container: &str) {
-    if let Ok(own) = engine.containers().inspect(container)
-        && let NetworkMode::Container(provider) = &own.config.network
-        && let Ok(mut state) = engine.containers().watch(provider)
-        && state.wait_for(|state| matches!(state, ContainerState::Running(_))).await.is_ok()
-    {
-        return;
-    }
-    std::future::pending().await
-}

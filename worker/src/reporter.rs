@@ -49,6 +49,11 @@ impl TaskStatusReporter {
         self.0.updates.notify_one();
     }
 
+    /// Returns the last status that was reported for a task.
+    pub(crate) fn last(&self, id: TaskId) -> Option<TaskStatus> {
+        self.lock().newest.get(&id).cloned()
+    }
+
     /// Changes the task's last status, and reports the result.
     pub(crate) fn amend(&self, id: TaskId, change: impl FnOnce(&mut TaskStatus)) {
         let mut queue = self.lock();

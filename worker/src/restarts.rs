@@ -1,19 +1,14 @@
-//! Lets a node restart a crashed task while no leader can replace it (ADR 100).
+//! Decides whether a node may restart the container of a task by itself (ADR 100).
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use skep_engine::{ContainerExit, ExitCause};
+use skep_engine::{ContainerExit, ExitCause, RestartBackoff};
 use skep_model::Task;
 use skep_model::task::RestartCondition;
 use skep_model::units::Nanos;
 use tokio::sync::{Notify, watch};
-
-/// The leader uses the same restart delays.
-const DELAY: Duration = Duration::from_secs(5);
-const DELAY_MAX: Duration = Duration::from_secs(120);
-/// A run of this length resets the delay.
-const SUCCESSFUL_RUN: Duration = Duration::from_secs(60);
 
 /// The agent's knowledge of whether a leader listens.
 #[derive(Clone, Default)]
@@ -57,40 +52,45 @@ pub(crate) fn must_not_run_twice(task: &Task) -> bool {
 }
 
 /// The restarts of one task by its node. This type performs no I/O.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Restarts {
-    count: u64,
-    /// The number of restarts since the last successful run.
-    in_a_row: u32,
-    last_at: Option<Instant>,
+    backoff: RestartBackoff,
+    /// The restarts before the daemon has started. Their times are unknown.
+    earlier: u64,
+    /// The times of the restarts that count towards the policy's `max_attempts`, oldest first.
+    attempts: VecDeque<Instant>,
 }
 
 impl Restarts {
+    pub(crate) fn new(task: &Task) -> Self {
+        Self { backoff: RestartBackoff::default(), earlier: task.status.restarts, attempts: VecDeque::new() }
+    }
+
     /// Returns the delay before the restart of a task, or `None` if its policy forbids one, or only a leader may decide.
-    pub(crate) fn delay(&self, task: &Task, exit: &ContainerExit, now: Instant) -> Option<Duration> {
+    pub(crate) fn handle_exit(&mut self, task: &Task, exit: &ContainerExit, now: Instant) -> Option<Duration> {
         let policy = task.spec.restart_policy.clone().unwrap_or_default();
         let is_wanted = match policy.condition {
             RestartCondition::None => false,
             RestartCondition::OnFailure => exit.code != 0,
             RestartCondition::Any => true,
         };
-        let has_attempts = policy.max_attempts.is_none_or(|limit| limit == 0 || self.count < limit);
-        if !is_wanted || !has_attempts || must_not_run_twice(task) || exit.cause != ExitCause::Process {
+        if !is_wanted || must_not_run_twice(task) || exit.cause != ExitCause::Process {
             return None;
         }
 
-        let base = policy.delay.map_or(DELAY, Nanos::duration);
-        let doublings = self.failures_in_a_row(now).saturating_sub(1).min(8);
-        Some(base.saturating_mul(1 << doublings).min(DELAY_MAX.max(base)))
-    }
-
-    /// Records a restart at `now`, after an exit at `exited_at`.
-    pub(crate) fn record(&mut self, exited_at: Instant, now: Instant) {
-        *self = Self { count: self.count + 1, in_a_row: self.failures_in_a_row(exited_at) + 1, last_at: Some(now) };
-    }
-
-    fn failures_in_a_row(&self, exited_at: Instant) -> u32 {
-        if self.last_at.is_some_and(|start| exited_at - start < SUCCESSFUL_RUN) { self.in_a_row } else { 0 }
+        // Zero means no limit, for both the attempts and the window.
+        if let Some(limit) = policy.max_attempts.filter(|&limit| limit > 0) {
+            if let Some(window) = policy.window.filter(|window| !window.is_zero()) {
+                self.earlier = 0;
+                self.attempts.retain(|&at| now - at < window.duration());
+            }
+            if self.earlier + self.attempts.len() as u64 >= limit {
+                return None;
+            }
+            self.attempts.push_back(now);
+        }
+        let backoff = self.backoff.next_delay(exit.finished_at.since(exit.started_at));
+        Some(policy.delay.map_or(backoff, Nanos::duration))
     }
 }
 
@@ -101,42 +101,57 @@ mod tests {
 
     use super::*;
 
-    /// Returns the delays in seconds, for a task that exits with `code` after runs of these lengths.
-    fn delays(change: fn(&mut Task), code: i32, runs: &[u64]) -> Vec<u64> {
+    /// Returns the delays in milliseconds, for a task that exits with `code` after runs of so many seconds.
+    fn delays(change: impl FnOnce(&mut Task), code: i32, runs: &[u64]) -> Vec<u128> {
         let mut task = skep_model::fixtures::task(1, 1, 1);
         change(&mut task);
-        let exit = ContainerExit {
-            code,
-            started_at: Timestamp::NEVER,
-            finished_at: Timestamp::NEVER,
-            oom_killed: false,
-            host_shortage: None,
-            error: String::new(),
-            cause: ExitCause::Process,
-        };
-
-        let mut restarts = Restarts::default();
+        let mut restarts = Restarts::new(&task);
         let mut now = Instant::now();
         let restart = |&run: &u64| {
-            let exited_at = now + Duration::from_secs(run);
-            let delay = restarts.delay(&task, &exit, exited_at)?;
-            now = exited_at + delay;
-            restarts.record(exited_at, now);
-            Some(delay.as_secs())
+            let run = Duration::from_secs(run);
+            let started_at = Timestamp::from_nanos(1);
+            let exit = ContainerExit {
+                code,
+                started_at,
+                finished_at: started_at.plus(run),
+                oom_killed: false,
+                host_shortage: None,
+                error: String::new(),
+                cause: ExitCause::Process,
+            };
+            let delay = restarts.handle_exit(&task, &exit, now + run)?;
+            now += run + delay;
+            Some(delay.as_millis())
         };
         runs.iter().map_while(restart).collect()
     }
 
+    fn with(policy: RestartPolicy) -> impl FnOnce(&mut Task) {
+        |task| Arc::make_mut(&mut task.spec).restart_policy = Some(policy)
+    }
+
     #[test]
-    fn restarts_follow_the_policy_and_slow_down() {
-        assert_eq!(delays(|_| {}, 1, &[1, 1, 1, 1, 60, 1]), [5, 5, 10, 20, 5, 5]);
-        let limited = |task: &mut Task| {
-            let policy =
-                RestartPolicy { condition: RestartCondition::OnFailure, max_attempts: Some(2), ..Default::default() };
-            Arc::make_mut(&mut task.spec).restart_policy = Some(policy);
+    fn restarts_have_the_back_off_of_docker_unless_the_policy_sets_a_delay() {
+        assert_eq!(delays(|_| {}, 1, &[1, 1, 1, 10, 1]), [100, 200, 400, 100, 200]);
+        let fixed = RestartPolicy { delay: Some(Nanos::from_secs(3)), ..RestartPolicy::default() };
+        assert_eq!(delays(with(fixed), 1, &[1, 1, 1]), [3000, 3000, 3000]);
+    }
+
+    #[test]
+    fn restarts_end_with_the_attempts_of_the_policy() {
+        let twice =
+            RestartPolicy { condition: RestartCondition::OnFailure, max_attempts: Some(2), ..Default::default() };
+        assert_eq!(delays(with(twice.clone()), 1, &[20, 20, 20]), [100, 100]);
+        assert_eq!(delays(with(twice.clone()), 0, &[1]), [0; 0]);
+
+        let per_minute = RestartPolicy { window: Some(Nanos::from_secs(60)), ..twice.clone() };
+        assert_eq!(delays(with(per_minute), 1, &[40, 40, 40, 10, 10]).len(), 3);
+
+        let restarted_before = |task: &mut Task| {
+            with(twice)(task);
+            task.status.restarts = 1;
         };
-        assert_eq!(delays(limited, 1, &[1, 1, 1]), [5, 5]);
-        assert_eq!(delays(limited, 0, &[1]), [0; 0]);
+        assert_eq!(delays(restarted_before, 1, &[20, 20]), [100]);
     }
 
     #[test]

@@ -1,8 +1,10 @@
 //! Runs one task: performs a step, reports the new state, and continues with the next step.
 //!
 //! [`next_step`] chooses the step. A task that works goes through [`TaskRunner::prepare`], [`TaskRunner::start`],
-//! [`TaskRunner::watch`] and [`TaskRunner::stop`].
+//! [`TaskRunner::watch`] and [`TaskRunner::stop`]. If `ending` restarts the container, the task returns to the start.
 
+mod ending;
+mod health;
 mod ports;
 
 use std::collections::BTreeSet;
@@ -11,7 +13,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use skep_engine::{ContainerState, Engine, EngineError, Excess, ExitCause, HealthStatus, NetworkMode, RemoveOptions};
 use skep_images::store::ImageConfig;
-use skep_model::container::{ContainerSpec, Driver, Mount, MountKind};
+use skep_model::container::{ContainerSpec, Driver};
 use skep_model::expansion::{TemplateContext, TemplateNode};
 use skep_model::port::{EPHEMERAL_PORT_MIN, PortConfig};
 use skep_model::route::DRAIN_TIMEOUT_DEFAULT;
@@ -22,13 +24,13 @@ use skep_overlay_net::Overlay;
 use tokio::sync::{OwnedMutexGuard, watch};
 
 use crate::assignments::SecretAndConfigStore;
-use crate::conversion::{check_volumes, container_config, ensure_bind_source, log_destination};
+use crate::conversion::{SERVICE_ID_LABEL, check_volumes, container_config, ensure_bind_source, log_destination};
 use crate::copies::CopyKeeper;
 use crate::exits::TaskExits;
 use crate::images::{ImageAccess, ImagePuller};
 use crate::leases::Leases;
 use crate::reporter::TaskStatusReporter;
-use crate::restarts::{LeaderContact, Restarts, must_not_run_twice};
+use crate::restarts::{LeaderContact, Restarts};
 use crate::shutdown::{self, ShutdownNotice};
 use crate::step::{TaskStep, next_step};
 use crate::stopping::StoppingContainers;
@@ -38,18 +40,12 @@ use crate::{draining, network_provider, preflight, readiness};
 /// Maximum length of a task's error message in bytes. The limit is needed because the message may
 /// include text of any length from an image or a container.
 const ERROR_LEN_MAX: usize = 4096;
-/// The interval at which the runner reads the results of the health check of a starting task.
-const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a task may take to listen on its ports before it counts as running anyway.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same limit for a task whose predecessor is known to listen.
 const REPLACEMENT_LISTEN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time after which the runner tells the leader that it is waiting for the task's ports.
 const LISTEN_REPORT_DELAY: Duration = Duration::from_secs(2);
-/// The messages of a task that its node has stopped without an order. The leader replaces such a task regardless of its
-/// restart policy, and does not count it as a failure.
-const NETWORK_LOST: &str = "shutdown, because the task whose network it used has stopped";
-const LEASE_ENDED: &str = "shutdown, because no leader has renewed its lease";
 
 /// The driver of one task: prepares, starts, watches and stops the task's container.
 pub(crate) struct TaskRunner {
@@ -170,6 +166,10 @@ impl TaskRunner {
         }
         let Some(state) = self.container_state() else { return };
         match state {
+            // A power cut has lost the record of the container's start.
+            ContainerState::Created if self.task.has_process() => self.report_lost_start(),
+            // The container has the files of an earlier task, and gets its secrets and configs when it starts.
+            ContainerState::Created if self.inherited_container().is_some() => {}
             // Remove the container so that a later step recreates it: its secrets and configs were
             // only in memory and were lost in the restart.
             ContainerState::Created => {
@@ -178,8 +178,6 @@ impl TaskRunner {
                     tracing::warn!(task = %self.task.id, error = with_causes(&error), "cannot remove a task's container that was created but never started");
                 }
             }
-            // Treat an exited container as running too: the runner's next iteration detects and
-            // reports the exit.
             ContainerState::Running(_) | ContainerState::Restarting(_) | ContainerState::Exited(_) => {
                 // A user may restart the container, which then needs its secrets and configs again.
                 if let Ok(payloads) = self.payloads.for_task(&self.task, &self.template_node()) {
@@ -189,6 +187,11 @@ impl TaskRunner {
                 let is_unchecked =
                     self.task.status.state == TaskState::Starting && (is_starting(&state) || is_unhealthy(&state));
                 self.move_to(if is_unchecked { TaskState::Starting } else { TaskState::Running }, "started");
+
+                // The leader decides about a container that has exited while the daemon was away, as after a reboot.
+                if has_exited(&state) && self.task.desired_state.is_wanted() {
+                    self.report_end(&state).await;
+                }
             }
         }
     }
@@ -204,7 +207,15 @@ impl TaskRunner {
 
     /// Moves the task to `state`, and tells the leader, with the current facts about the container.
     fn report(&mut self, state: TaskState, message: &str) {
+        self.set_status(state, message);
+        self.reporter.report(self.task.id, self.task.status.clone());
+    }
+
+    /// Like [`report`](Self::report), but does not tell the leader yet.
+    fn set_status(&mut self, state: TaskState, message: &str) {
         let interruption = if state.is_terminal() { self.interruption() } else { None };
+        // `health` adds failures to the reported status.
+        let last = self.reporter.last(self.task.id).unwrap_or_else(|| self.task.status.clone());
         self.task.status = TaskStatus {
             timestamp: now(),
             state,
@@ -214,19 +225,25 @@ impl TaskRunner {
             container_status: self.container_status(),
             port_status: self.port_status(),
             start_sign: if state == TaskState::Running { self.start_sign() } else { None },
-            host_shortage: self.task.status.host_shortage.clone(),
+            restarts: last.restarts,
+            past_failures: last.past_failures,
             ..TaskStatus::default()
         };
-        self.reporter.report(self.task.id, self.task.status.clone());
     }
 
     /// Tells the leader what the task is waiting for, without changing its state.
     fn report_waiting(&self, message: String) {
-        self.reporter.report(self.task.id, TaskStatus { message, ..self.task.status.clone() });
+        self.reporter.amend(self.task.id, |status| status.message = message);
     }
 
     /// Like [`report`](Self::report), with an error.
-    fn report_failure(&mut self, state: TaskState, message: &str, mut kind: FailureKind, mut error: String) {
+    fn report_failure(&mut self, state: TaskState, message: &str, kind: FailureKind, error: String) {
+        self.set_failure(state, message, kind, error);
+        self.reporter.report(self.task.id, self.task.status.clone());
+    }
+
+    /// Like [`report_failure`](Self::report_failure), but does not tell the leader yet.
+    fn set_failure(&mut self, state: TaskState, message: &str, mut kind: FailureKind, mut error: String) {
         // If the engine has stopped the container for using too much, `error` is only a consequence. Report the cause.
         let excess = self.engine.budgets().excess_of(&self.name());
         if let Some(excess) = &excess {
@@ -234,7 +251,7 @@ impl TaskRunner {
             error = excess.to_string();
         }
 
-        self.report(state, message);
+        self.set_status(state, message);
         self.task.status.failure = kind;
         self.task.status.eviction = excess.map(|excess| match excess {
             Excess::Reserve | Excess::Layer => Eviction::DiskShortage,
@@ -243,7 +260,6 @@ impl TaskRunner {
         });
         error.truncate(error.floor_char_boundary(ERROR_LEN_MAX));
         self.task.status.error = error;
-        self.reporter.report(self.task.id, self.task.status.clone());
     }
 
     /// Returns the event outside of the task that has ended its container, if any.
@@ -329,8 +345,8 @@ impl TaskRunner {
         let image = self.get_images().await.map_err(|error| (FailureKind::Image, error))?;
 
         // A task that joins the network namespace of another task gets its container when it starts, because the other
-        // task may be replaced until then.
-        if self.task.spec.network_provider().is_none() {
+        // task may be replaced until then. So does an heir, because its container may still run.
+        if self.task.spec.network_provider().is_none() && self.inherited_container().is_none() {
             self.create_container(&image, None).await.map_err(|error| (FailureKind::Other, error))?;
         }
 
@@ -353,8 +369,26 @@ impl TaskRunner {
         Ok(image)
     }
 
-    /// Creates the task's container. `network_provider` is the id of the container whose network
-    /// namespace it joins.
+    /// Returns the id of the container that the task takes over from an earlier one, if this node still has it.
+    fn inherited_container(&self) -> Option<String> {
+        let inherited = self.task.inherited.as_ref().filter(|inherited| inherited.node == self.node)?;
+        let container = self.engine.containers().inspect(&inherited.id).ok()?;
+        let service = container.config.labels.get(SERVICE_ID_LABEL)?;
+        (*service == self.task.service_id.to_string()).then_some(container.id)
+    }
+
+    /// Returns whether the task has a container that it can start as it is.
+    fn has_container(&self, network_provider: Option<&String>) -> bool {
+        let Ok(own) = self.engine.containers().inspect(&self.name()) else { return false };
+        match own.state {
+            ContainerState::Created if self.inherited_container().is_some() => false,
+            ContainerState::Running(_) => true,
+            _ => network_provider.is_none_or(|id| own.config.network == NetworkMode::Container(id.clone())),
+        }
+    }
+
+    /// Creates the task's container, or configures the one that it has or inherits. `network_provider` is the id of the
+    /// container whose network namespace it joins.
     async fn create_container(&self, image: &ImageConfig, network_provider: Option<String>) -> Result<(), String> {
         let volumes = self.volumes.ready(&self.task.volumes).await?;
         let payloads = self.payloads.for_task(&self.task, &self.template_node())?;
@@ -379,7 +413,12 @@ impl TaskRunner {
         for mount in &self.expanded_spec()?.mounts {
             ensure_bind_source(mount)?;
         }
-        self.engine.containers().create(config).map(drop).map_err(|error| with_causes(&error))
+        let containers = self.engine.containers();
+        let created = match containers.inspect(&self.name()).ok().map(|own| own.id).or(self.inherited_container()) {
+            Some(id) => containers.reconfigure(&id, config).await,
+            None => containers.create(config).map(drop),
+        };
+        created.map_err(|error| with_causes(&error))
     }
 
     /// Waits until the current copies of the task's managed volumes are in place. They stay there until
@@ -442,7 +481,7 @@ impl TaskRunner {
         }
         let outcome = tokio::select! {
             outcome = self.await_first_health() => outcome,
-            never = self.report_failing_check() => never,
+            never = self.report_health() => never,
         };
 
         match outcome {
@@ -483,38 +522,33 @@ impl TaskRunner {
 
     /// Waits until a container that has just started is healthy, has ended, or has to be replaced.
     async fn await_first_health(&self) -> ContainerWaitOutcome {
-        if self.task.keeps_starting {
-            // A failing check does not end the wait: a database may be recovering its data.
+        if self.task.follows_compose {
             self.await_state(|state| !is_starting(state) && !is_unhealthy(state)).await
         } else {
             self.await_state(|state| !is_starting(state)).await
         }
     }
 
-    /// Tells the leader if the health check of the starting task cannot be executed, or has used up its retries. Never returns.
-    async fn report_failing_check(&self) -> ContainerWaitOutcome {
-        let mut status = self.task.status.clone();
-        loop {
-            tokio::time::sleep(PROBE_POLL_INTERVAL).await;
-            let Ok(container) = self.engine.containers().inspect(&self.name()) else { continue };
-            if !status.has_unusable_check && container.probes.last().is_some_and(|probe| probe.lacks_program) {
-                status.has_unusable_check = true;
-                status.message = format!("its health check cannot be executed{:.500}", self.last_probe());
-            } else if status.failure != FailureKind::Unhealthy && is_unhealthy(&container.state) {
-                status.failure = FailureKind::Unhealthy;
-                status.error = format!("it is still starting, and its health check fails{:.500}", self.last_probe());
-            } else {
-                continue;
-            }
-            self.reporter.report(self.task.id, status.clone());
+    /// Waits until the container has exited. Without `skep up`, a failing health check also ends a task.
+    async fn await_end(&self) -> ContainerWaitOutcome {
+        if self.task.follows_compose {
+            self.await_state(has_exited).await
+        } else {
+            self.await_state(|state| has_exited(state) || is_unhealthy(state)).await
         }
+    }
+
+    /// Reports the results of the health check. Never returns.
+    async fn report_health(&self) -> ContainerWaitOutcome {
+        health::report_changes(&self.engine, &self.reporter, &self.task).await;
+        std::future::pending().await
     }
 
     /// Waits until the task listens on its ports, has ended, or should stop.
     async fn await_listening(&self, pid: i32) {
         tokio::select! {
             () = ports::wait_until_listening(&self.task, pid) => {}
-            _ = self.await_state(has_ended) => {}
+            _ = self.await_end() => {}
             () = self.await_stop_order() => {}
         }
     }
@@ -533,7 +567,7 @@ impl TaskRunner {
         tokio::select! {
             _ = tokio::time::timeout(timeout, ports::wait_until_server(pid)) => {}
             // The container has ended, or the task should stop.
-            _ = self.await_state(has_ended) => {}
+            _ = self.await_end() => {}
         }
     }
 
@@ -541,8 +575,8 @@ impl TaskRunner {
     async fn start_container(&self, network_provider: Option<String>) -> Result<(), String> {
         let name = self.name();
         let is_ready = async {
-            // The container is missing if it joins another task's network, or if `adopt` has removed it.
-            if self.container_state().is_none() {
+            // The container is missing if it joins another task's network, is inherited, or if `adopt` has removed it.
+            if !self.has_container(network_provider.as_ref()) {
                 let image = self.get_images().await?;
                 self.create_container(&image, network_provider).await?;
             }
@@ -579,10 +613,11 @@ impl TaskRunner {
         std::future::pending().await
     }
 
-    /// Watches a running task until its container ends or becomes unhealthy, or until the task should stop.
+    /// Watches a running task until it ends, or should stop.
     async fn watch(&mut self) {
         let outcome = tokio::select! {
-            outcome = self.await_state(has_ended) => outcome,
+            outcome = self.await_end() => outcome,
+            never = self.report_health() => never,
             never = self.report_listening_ports() => never,
             never = self.report_readiness() => never,
             never = self.drain_before_shutdown() => never,
@@ -620,150 +655,23 @@ impl TaskRunner {
         }
     }
 
+    /// Reports that a failure of the host has ended the task, although its container does not show that it has run.
+    fn report_lost_start(&mut self) {
+        let cause = Interruption::HostFailure;
+        self.set_failure(TaskState::Failed, "started", FailureKind::Other, cause.describe().to_owned());
+        self.task.status.interruption = Some(cause);
+        self.reporter.report(self.task.id, self.task.status.clone());
+    }
+
     /// Reports that the task has failed because its container no longer exists.
     fn report_gone(&mut self, message: &str, kind: FailureKind) {
         let error = format!("No such container: {}: it was removed outside of the cluster", self.name());
-        self.report_failure(TaskState::Failed, message, kind, error);
+        self.set_failure(TaskState::Failed, message, kind, error);
         // After a disk shortage, the node itself has removed the container.
         if self.task.status.eviction != Some(Eviction::DiskShortage) {
             self.task.status.interruption = Some(Interruption::ContainerRemoved);
         }
         self.reporter.report(self.task.id, self.task.status.clone());
-    }
-
-    /// Handles a container that has exited or is unhealthy. Usually reports the end, so that the leader replaces the task.
-    ///
-    /// Without a leader, nothing would replace the task. An unhealthy container then keeps running, and a container that
-    /// has exited is started again if that is safe (ADR 100).
-    async fn handle_end(&mut self, state: &ContainerState) {
-        let exited_at = Instant::now();
-
-        // How long to wait before acting without a leader. `None` if the task must end in any case.
-        let delay = match state {
-            ContainerState::Running(_) => Some(PROBE_POLL_INTERVAL),
-            ContainerState::Exited(exit) => {
-                self.restarts.delay(&self.task, exit, exited_at).filter(|_| self.is_only_user_of_storage())
-            }
-            ContainerState::Created | ContainerState::Restarting(_) => None,
-        };
-        let Some(delay) = delay else { return self.report_end(state).await };
-
-        let has_leader = tokio::select! {
-            answers = self.leader.answers() => answers,
-            () = self.await_stop_order() => return,
-        };
-        if has_leader {
-            return self.report_end(state).await;
-        }
-
-        // Only restart if no leader has returned during the delay, and the agent still runs and has no new order.
-        let may_restart = self.leader.stays_away_for(delay).await && matches!(self.desired.has_changed(), Ok(false));
-        match self.container_state() {
-            Some(ContainerState::Exited(_)) if may_restart => {
-                self.restarts.record(exited_at, Instant::now());
-                self.restart().await;
-            }
-            Some(state @ ContainerState::Exited(_)) => self.report_end(&state).await,
-            // The next step checks the container again.
-            Some(_) | None => {}
-        }
-    }
-
-    /// Handles a task that has joined the network namespace of another container, after that container has stopped.
-    ///
-    /// Usually stops the task, so that the leader replaces it. Without a leader, waits until the node has restarted the
-    /// other container, and then restarts this task's container in the new namespace.
-    async fn handle_network_loss(&mut self) {
-        let may_restart = !must_not_run_twice(&self.task) && self.is_only_user_of_storage();
-        if may_restart && !self.leader.answers().await {
-            let name = self.name();
-            let is_provider_back = tokio::select! {
-                () = network_provider::wait_until_back(&self.engine, &name) => true,
-                // This only completes when a leader is back.
-                _ = self.leader.stays_away_for(Duration::MAX) => false,
-                () = self.await_stop_order() => return,
-            };
-            if is_provider_back && self.engine.containers().stop(&name, None).await.is_ok() {
-                return self.restart().await;
-            }
-        }
-        self.stop(NETWORK_LOST).await;
-    }
-
-    /// Returns whether no other node can mount the task's volumes, and no operation is replacing them.
-    fn is_only_user_of_storage(&self) -> bool {
-        let Ok(spec) = self.expanded_spec() else { return false };
-
-        // A directory of the host may be a network share, unless the task is tied to this node.
-        if self.task.spec.files_node.is_none() && spec.mounts.iter().any(Mount::binds_data) {
-            return false;
-        }
-
-        // A volume that mounts a device may also be a network share.
-        let is_local = |name: &str| {
-            self.engine.volumes().get(name).is_ok_and(|volume| !volume.has_device())
-                && !self.copies.is_being_replaced(name)
-        };
-        let is_named_volume = |mount: &&Mount| mount.kind == MountKind::Volume && !mount.source.is_empty();
-        spec.mounts.iter().filter(is_named_volume).all(|mount| mount.local_volume().is_some_and(is_local))
-    }
-
-    /// Starts the task's container again. The task keeps its state, so the leader does not see a failure.
-    async fn restart(&mut self) {
-        tracing::info!(task = self.name(), "restarting a task that has exited, because no leader can replace it");
-        self.exits.add(&self.task.service_name);
-        if let Err(error) = self.start_container(None).await {
-            return self.report_failure(TaskState::Failed, "starting", FailureKind::Start, error);
-        }
-        if self.task.status.state == TaskState::Running {
-            self.report(TaskState::Running, "restarted");
-            self.await_first_health().await;
-        }
-    }
-
-    /// Reports the final state of a task whose container has exited or is unhealthy. Stops an unhealthy container first.
-    async fn report_end(&mut self, state: &ContainerState) {
-        // The metrics count each end but that of a successful job.
-        let has_succeeded = matches!(state, ContainerState::Exited(exit) if exit.code == 0);
-        let is_finished_job = has_succeeded && self.task.job_iteration.is_some();
-        if !is_finished_job {
-            self.exits.add(&self.task.service_name);
-        }
-
-        match state {
-            ContainerState::Exited(exit) if exit.cause == ExitCause::LeaseEnded => {
-                self.report(TaskState::Shutdown, LEASE_ENDED);
-            }
-            // The exit code says nothing about the program, even if it is 0. The report names the interruption.
-            ContainerState::Exited(exit) if exit.cause != ExitCause::Process => {
-                self.report(TaskState::Failed, "started")
-            }
-            ContainerState::Exited(exit) if exit.code == 0 => self.report(TaskState::Complete, "finished"),
-            ContainerState::Exited(exit) => {
-                let killed = if exit.oom_killed { ": killed because it ran out of memory" } else { "" };
-                let detail = if exit.error.is_empty() { String::new() } else { format!(": {}", exit.error) };
-                let error = format!("task: non-zero exit ({}){killed}{detail}{}", exit.code, self.foreign_platform());
-                let kind = if exit.oom_killed { FailureKind::OutOfMemory } else { FailureKind::Other };
-                // The whole host ran out of memory, so another program may be to blame.
-                if let Some(peak) = exit.host_shortage {
-                    let engine = self.engine.clone();
-                    let killed = Some((self.name(), peak));
-                    self.task.status.host_shortage =
-                        tokio::task::spawn_blocking(move || crate::memory::largest_user(&engine, killed)).await.ok();
-                }
-                self.report_failure(TaskState::Failed, "started", kind, error);
-            }
-            // The container is unhealthy.
-            ContainerState::Running(_) => {
-                // A check that runs during the stop fails for another reason, so take the output first.
-                let probe = self.last_probe();
-                let stopped = self.engine.containers().stop(&self.name(), None).await;
-                let code = stopped.map_or_else(|error| with_causes(&error), |exit| exit.code.to_string());
-                let error = format!("task: non-zero exit ({code}): unhealthy container{probe}");
-                self.report_failure(TaskState::Failed, "started", FailureKind::Unhealthy, error);
-            }
-            ContainerState::Created | ContainerState::Restarting(_) => {}
-        }
     }
 
     /// Returns a suffix for an error message if the image is for another CPU architecture, or else an empty string.
@@ -774,15 +682,6 @@ impl TaskRunner {
             return String::new();
         }
         format!(" (the image is for {}, and the node is {own})", image.architecture)
-    }
-
-    /// Returns the output of the last health check as a suffix for an error message (`: OUTPUT`),
-    /// or an empty string if there is no output.
-    fn last_probe(&self) -> String {
-        let probes =
-            self.engine.containers().inspect(&self.name()).map(|inspection| inspection.probes).unwrap_or_default();
-        let output = probes.last().map(|probe| probe.output.trim().to_owned()).unwrap_or_default();
-        if output.is_empty() { output } else { format!(": {output}") }
     }
 
     /// Waits until the task, which no longer gets new connections, has answered its open requests.
@@ -850,13 +749,8 @@ fn is_unhealthy(state: &ContainerState) -> bool {
     matches!(state, ContainerState::Running(running) if running.health == HealthStatus::Unhealthy)
 }
 
-/// Returns whether the container has exited or is unhealthy. Either ends its task.
-fn has_ended(state: &ContainerState) -> bool {
-    match state {
-        ContainerState::Running(running) => running.health == HealthStatus::Unhealthy,
-        ContainerState::Created | ContainerState::Restarting(_) => false,
-        ContainerState::Exited(_) => true,
-    }
+fn has_exited(state: &ContainerState) -> bool {
+    matches!(state, ContainerState::Exited(_))
 }
 
 fn now() -> Timestamp {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use skep_model::Task;
 use skep_model::task::Interruption;
-const CRASH_DELAY: Duration = Duration::from_secs(4);
+pub(crate) const CRASH_DELAY: Duration = Duration::from_secs(4);
 
 pub(crate) const NAME: &str = "shop";
 

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use skep_model::node::testing;
-use skep_model::task::ContainerStatus;
+use skep_model::task::{ContainerStatus, PastFailure};
 use skep_model::work::{Action, VolumeOrders, WorkId, WorkOutput, WorkResult};
 use skep_model::{
     Config, ConfigId, NodeDescription, ObjectKey, Secret, SecretId, Task, TaskId, TaskState, TaskStatus, Timestamp,
@@ -332,13 +332,16 @@ async fn run_task(
     let id = task.id;
     let mut observed = task.status.state;
     let schema = crate::images::schema_of(&task.spec);
+    // The restarts of the task, with their causes.
+    let past = Mutex::new(task.status.clone());
     let report = |state: TaskState| {
         let timestamp = Timestamp::from_system(clock.now());
-        let exit_code = containers.exit_code(id);
-        let container_status = exit_code.map(|exit_code| ContainerStatus { exit_code, ..ContainerStatus::default() });
+        let container_status = container_status(&task, &containers);
         let is_done = schema.is_some() && state == TaskState::Complete;
         let interruption = crate::images::interruption(&task).filter(|_| state.is_terminal() && !is_done);
-        reporter.report(id, TaskStatus { timestamp, state, container_status, interruption, ..TaskStatus::default() });
+        let TaskStatus { restarts, past_failures, .. } = past.lock().expect("no thread panics").clone();
+        let status = TaskStatus { timestamp, state, container_status, interruption, ..TaskStatus::default() };
+        reporter.report(id, TaskStatus { restarts, past_failures, ..status });
         state
     };
     if !observed.is_terminal() && containers.watch(id).is_some() {
@@ -383,7 +386,12 @@ async fn run_task(
                         });
                     }
                     changed = desired.changed() => if changed.is_err() { return },
-                    () = crate::images::crash(&task) => containers.exit(id, 1),
+                    () = crate::images::crash(&task) => if restarts_in_place(&task) {
+                        add_crash(&mut past.lock().expect("no thread panics"), Timestamp::from_system(clock.now()));
+                        observed = report(TaskState::Starting);
+                    } else {
+                        containers.exit(id, 1);
+                    },
                     () = checks.storage.migrate(schema.unwrap_or(0)), if schema.is_some() => containers.exit(id, 0),
                 }
             }
@@ -394,6 +402,34 @@ async fn run_task(
             }
         }
     }
+}
+
+/// Returns the container of a task, once it has one. An inherited container keeps its ID.
+fn container_status(task: &Task, containers: &Containers) -> Option<ContainerStatus> {
+    containers.watch(task.id)?;
+    let inherited = task.inherited.as_ref().filter(|inherited| Some(inherited.node) == task.node_id);
+    let own_id = || format!("{:064x}", u128::from_be_bytes(task.id.to_bytes()));
+    let container_id = inherited.map_or_else(own_id, |inherited| inherited.id.clone());
+    Some(ContainerStatus { container_id, pid: 0, exit_code: containers.exit_code(task.id).unwrap_or(0) })
+}
+
+/// Returns whether the node restarts a container that has crashed, without ending its task.
+fn restarts_in_place(task: &Task) -> bool {
+    task.follows_compose && task.job_iteration.is_none() && !task.spec.exclusive && !task.spec.forbids_restart()
+}
+
+fn add_crash(status: &mut TaskStatus, timestamp: Timestamp) {
+    let error = "task: non-zero exit (1)".to_owned();
+    let duration = crate::images::CRASH_DELAY.into();
+    status.restarts += 1;
+    status.add_failure(PastFailure {
+        timestamp,
+        error,
+        exit_code: 1,
+        duration,
+        was_up: true,
+        ..PastFailure::default()
+    });
 }
 
 /// Starts a task's container, unless it lacks its lease or the current copy of its volume. A task

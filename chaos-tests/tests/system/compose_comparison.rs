@@ -5,6 +5,7 @@
 
 mod deployment;
 mod facts;
+mod lives;
 mod project;
 
 use std::collections::BTreeMap;

@@ -69,7 +69,7 @@ secrets: {{word: {{file: word}}}}",
     // The crash comes before the worker can know that its leader is gone.
     cluster.host(1).power().cut();
     worker.ok("kill -9 $(skep inspect -f '{{.State.Pid}}' $(skep ps -qf name=shop_db))");
-    worker.awaits("grep -c 'restarting a task' ../log", "2");
+    worker.awaits("skep inspect -f 'restarts={{.RestartCount}}' $(skep ps -qf name=shop_db)", "restarts=1");
     worker.awaits("curl -sm 1 127.0.0.1:8080", "honey");
     worker.awaits("curl -sm 1 127.0.0.1:8081/hosts", "localhost");
     cluster.host(1).power().on();

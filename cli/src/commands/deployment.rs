@@ -129,9 +129,6 @@ async fn send(client: &Client, project: ComposeProject, options: &Options, actio
     for service in changes.services.iter().filter(|service| has_new_settings(service)) {
         remarks.get(&service.name).into_iter().flatten().for_each(|remark| print_note(format!("note: {remark}")));
     }
-    if options.style == Style::Up && changes.is_new && changes.release == 1 {
-        print_note("note: a restart creates a new container, so only the files in volumes are kept");
-    }
     changes.notes.iter().for_each(|note| print_note(escape_controls(note)));
     changes.questions.iter().for_each(|question| print_note(new_volumes::explain(question)));
     Ok(changes)

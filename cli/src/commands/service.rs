@@ -304,7 +304,14 @@ impl TaskRow {
         const ERROR_LEN_MAX: usize = 60;
         let status = &task.status;
         let image = &task.spec.container.image;
-        let is_long = status.error.chars().count() > ERROR_LEN_MAX && terminal_width().is_none();
+        let error = status.latest_error();
+        let is_long = error.chars().count() > ERROR_LEN_MAX && terminal_width().is_none();
+        let remark = match status.restarts {
+            _ if status.unhealthy => " (unhealthy)".to_owned(),
+            0 => String::new(),
+            1 => " (1 restart)".to_owned(),
+            count => format!(" ({count} restarts)"),
+        };
         let ports = status.port_status.ports.iter();
         let ports =
             ports.map(|port| format!("*:{}->{}/{}", port.published_port, port.target_port, port.protocol.as_str()));
@@ -315,11 +322,11 @@ impl TaskRow {
             image: if no_trunc { image.clone() } else { without_digest(image).to_owned() },
             node,
             desired_state: capitalize(task.desired_state.as_str()),
-            current_state: format!("{} {}", capitalize(status.state.as_str()), ago(status.timestamp)),
+            current_state: format!("{} {}{remark}", capitalize(status.state.as_str()), ago(status.timestamp)),
             error: if no_trunc || !is_long {
-                status.error.clone()
+                error.to_owned()
             } else {
-                status.error.chars().take(ERROR_LEN_MAX - 1).collect::<String>() + "…"
+                error.chars().take(ERROR_LEN_MAX - 1).collect::<String>() + "…"
             },
         }
     }

@@ -31,6 +31,7 @@ pub use container::id_map::{IdMap, IdMapError};
 pub use container::late_mounts::late_mounts_main;
 pub use container::lease::lease_clock;
 pub use container::limits::can_limit_swap;
+pub use container::restart::RestartBackoff;
 pub use container::rootfs::{HOST_GATEWAY, OWN_ADDRESS};
 pub use container::runtime::ExternalRuntime;
 pub use container::seccomp::seccomp_profile;

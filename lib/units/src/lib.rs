@@ -57,6 +57,12 @@ pub fn describe_duration(duration: Duration) -> String {
     }
 }
 
+impl From<Duration> for Nanos {
+    fn from(duration: Duration) -> Self {
+        Self(i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX))
+    }
+}
+
 impl Nanos {
     #[must_use]
     pub const fn from_secs(seconds: i64) -> Self {

@@ -621,7 +621,7 @@ fn update_service(
     let tables = draft.base();
     let before = service_state::load(tables, id)?;
     traffic::check_not_deferred(tables, &before)?;
-    if let ServiceChange::Spec(spec) = &mut change {
+    if let ServiceChange::Spec(spec) | ServiceChange::Restart(spec) = &mut change {
         check_service(tables, before.owner, spec)?;
         risks::mounts::check_scaling(tables, &before.spec, spec)?;
 

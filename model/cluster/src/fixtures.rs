@@ -34,6 +34,7 @@ pub fn task(id: u8, node: u128, network: u128) -> Task {
         own_names: Vec::new(),
         is_confined: false,
         blocks_metadata: false,
+        inherited: None,
         awaited_ports: Vec::new(),
         host_name: None,
         usual_ports: None,

@@ -252,7 +252,7 @@ pub struct OverlayTask {
 pub enum LastResort {
     /// The task was serving when its node went down. Only the node's daemon may be away.
     NodeIsDown,
-    /// The task is not healthy yet. It is reachable in these networks of its application, as under Compose.
+    /// The task is not healthy, or not yet. It is reachable in these networks, as under Compose.
     Starting(Vec<NetworkId>),
 }
 

@@ -79,6 +79,11 @@ pub struct ServiceSpec {
     /// The users who have chosen the code, without the clients of the daemon's socket. Set by the leader.
     #[serde(skip)]
     pub chosen_by: BTreeSet<crate::UserId>,
+    /// Whether each unhealthy container of `skep up` is restarted, even if that is unlikely to help. Not part of
+    /// Docker's API.
+    #[added]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub restart_unhealthy: bool,
 }
 
 /// A service that another one waits for when it is created or updated.
@@ -329,6 +334,11 @@ pub struct Service {
     /// them away (ADR 99).
     #[serde(skip)]
     pub closed_frontends: BTreeSet<Frontend>,
+    /// The value of [`TaskSpec::force_update`] since which only restarts have raised it. Unlike a forced update, a
+    /// restart keeps the containers of `skep up`.
+    #[added]
+    #[serde(skip)]
+    pub restarted_since: Option<u64>,
 }
 
 /// The ports and virtual IPs of a service.
@@ -411,6 +421,7 @@ impl Service {
             has_no_standbys: false,
             original_ports: None,
             closed_frontends: BTreeSet::new(),
+            restarted_since: None,
             failing_routes: Default::default(),
             paused_routes: BTreeMap::new(),
             spec,

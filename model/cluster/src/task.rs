@@ -1,4 +1,6 @@
-//! Tasks: each runs one container once, on one node.
+//! Tasks: each runs one container, on one node.
+
+mod failures;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,6 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
 
+pub use self::failures::PastFailure;
 use crate::Timestamp;
 use crate::container::{ContainerSpec, Driver, MountKind};
 use crate::generic_resource::GenericResource;
@@ -22,8 +25,8 @@ use crate::units::{ByteSize, NanoCpus, Nanos, is_zero};
 /// A program that exits sooner has not worked, even if its exit code is 0. It may have put itself into the background.
 const PURPOSEFUL_RUN: Duration = Duration::from_secs(5);
 
-/// The state of a task. Its observed state and its desired state can only advance to later values
-/// in this list.
+/// The state of a task. Its observed state and its desired state only advance to later values in this list, except
+/// that a task returns to `Starting` when its node restarts its container.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Extensible, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
@@ -126,6 +129,31 @@ pub struct TaskStatus {
     /// Whether the program of the starting task's health check is missing or not executable. `message` has the details.
     #[serde(skip)]
     pub has_unusable_check: bool,
+    /// The number of times that the node has restarted the task's container. Not part of Docker's API.
+    #[added]
+    #[serde(skip_serializing_if = "is_zero")]
+    pub restarts: u64,
+    /// Whether the running task fails its health check. Not part of Docker's API.
+    #[added]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unhealthy: bool,
+    /// The latest failures that have not ended the task, oldest first. Not part of Docker's API.
+    #[added]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub past_failures: Vec<PastFailure>,
+    /// Whether the running task has opened a port that `listening_ports` omits: one for UDP, or a high one.
+    #[added]
+    #[serde(skip)]
+    pub has_other_ports: bool,
+}
+
+impl TaskStatus {
+    /// Returns whether a node can have reached this status after `earlier`.
+    #[must_use]
+    pub fn can_follow(&self, earlier: &Self) -> bool {
+        let has_restarted = self.state == TaskState::Starting && self.restarts > earlier.restarts;
+        self.state >= earlier.state || has_restarted && !earlier.state.is_terminal()
+    }
 }
 
 /// The best sign that a task's program has started. It depends on the image, which only the node knows.
@@ -248,6 +276,12 @@ pub struct TaskSpec {
 }
 
 impl TaskSpec {
+    /// Returns whether the restart policy forbids all restarts. Only a command or a schedule then begins another run.
+    #[must_use]
+    pub fn forbids_restart(&self) -> bool {
+        self.restart_policy.as_ref().is_some_and(|policy| policy.condition == RestartCondition::None)
+    }
+
     /// Returns whether the user has chosen an address in one of the networks. See [`ADDRESS_OPTION`].
     #[must_use]
     pub fn has_fixed_address(&self) -> bool {
@@ -368,12 +402,12 @@ pub struct Limits {
     pub pids: i64,
 }
 
-/// The conditions under which a task is replaced after it ended.
+/// The conditions under which a program is started again after it has exited.
 #[derive(Clone, Debug, Default, PartialEq, Extensible, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RestartPolicy {
     pub condition: RestartCondition,
-    /// Time before the replacement starts. Default: 5 s.
+    /// Time before the restart. Default: 5 s for a new task, and Docker's back-off for the same container.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delay: Option<Nanos>,
     /// Maximum number of restarts. Zero or `None`: unlimited.
@@ -469,7 +503,7 @@ pub struct Task {
     /// The run of the job that this task belongs to. `None` if the service is not a job.
     #[serde(serialize_with = "crate::mode::optional_indexed", skip_serializing_if = "Option::is_none")]
     pub job_iteration: Option<u64>,
-    /// Time when the task was first reported as running.
+    /// The last time at which the task was reported as [up](Self::is_up) after it had not been.
     #[serde(skip)]
     pub running_since: Option<Timestamp>,
     /// The swarm's default log driver when the task was created. Used if the spec contains none.
@@ -531,6 +565,19 @@ pub struct Task {
     /// Whether overlay networks keep the task away from metadata services, even if it is not confined.
     #[serde(skip)]
     pub blocks_metadata: bool,
+    /// The container of an earlier task, which this task starts again if it gets the same node.
+    #[added]
+    #[serde(skip)]
+    pub inherited: Option<Box<InheritedContainer>>,
+}
+
+/// The container that a replica keeps from one task to the next, for example across `skep stop` and `skep start`.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct InheritedContainer {
+    pub node: NodeId,
+    pub id: String,
+    /// Whether the container has been up in an earlier task.
+    pub has_been_up: bool,
 }
 
 impl Task {
@@ -604,6 +651,46 @@ impl Task {
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.status.state == TaskState::Running && (self.spec.ready.is_none() || self.status.ready == Some(true))
+    }
+
+    /// Returns whether the task runs, and does not fail its health check.
+    #[must_use]
+    pub fn is_up(&self) -> bool {
+        self.status.state == TaskState::Running && !self.status.unhealthy
+    }
+
+    /// Returns the time since which the task is up, if it is.
+    #[must_use]
+    pub fn up_since(&self) -> Option<Timestamp> {
+        self.running_since.filter(|_| self.is_up())
+    }
+
+    /// Returns whether the task's container has been up at some time.
+    #[must_use]
+    pub fn has_been_up(&self) -> bool {
+        self.running_since.is_some() || self.inherited.as_ref().is_some_and(|inherited| inherited.has_been_up)
+    }
+
+    /// Returns whether the task passes both its health check and its readiness check.
+    #[must_use]
+    pub fn is_serving(&self) -> bool {
+        self.is_up() && self.is_ready()
+    }
+
+    /// Returns the task with a new status from its node. `now` and `version` are the time and the log index at which the
+    /// leader stores it.
+    #[must_use]
+    pub fn with_report(&self, mut status: TaskStatus, now: Timestamp, version: u64) -> Self {
+        status.past_failures = failures::merge(&self.status.past_failures, status.past_failures, now, version);
+        let has_restarted = status.restarts != self.status.restarts;
+        let mut task = Self { status, ..self.clone() };
+
+        // The timeout of a job counts from its first start, whatever its health.
+        let is_up_again = task.is_up() && (has_restarted || !self.is_up()) && task.job_iteration.is_none();
+        if is_up_again || task.status.state == TaskState::Running && task.running_since.is_none() {
+            task.running_since = Some(now);
+        }
+        task
     }
 
     /// Returns whether the task should run and has not ended.

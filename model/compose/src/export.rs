@@ -146,6 +146,7 @@ impl Writer<'_> {
             routes: _,
             volume_policies: _,
             autoscale: _,
+            restart_unhealthy: _,
             // The cluster records these at each deployment.
             author: _,
             chosen_by: _,

@@ -32,11 +32,12 @@ struct Extension {
 }
 
 #[rustfmt::skip]
-const EXTENSIONS: [Extension; 10] = [
+const EXTENSIONS: [Extension; 11] = [
     Extension { key: "x-allow", place: Place::Port, example: "[192.0.2.0/24]", needs_value: true },
     Extension { key: "x-autoscale", place: Place::Service, example: "{min: 2, max: 10, cpu: 70%}", needs_value: true },
     Extension { key: "x-exclusive", place: Place::Service, example: "true", needs_value: true },
     Extension { key: "x-ready", place: Place::Service, example: "{path: /ready, port: 8000}", needs_value: true },
+    Extension { key: "x-restart-unhealthy", place: Place::Service, example: "true", needs_value: true },
     Extension { key: "x-routes", place: Place::Service, example: "[\"example.com:8000\"]", needs_value: false },
     Extension { key: "x-schedule", place: Place::Service, example: "\"0 3 * * *\"", needs_value: true },
     Extension { key: "x-backup", place: Place::Volume, example: "{schedule: \"0 3 * * *\"}", needs_value: true },

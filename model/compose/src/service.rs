@@ -157,6 +157,7 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
         schedule::apply(&mut spec, value)?;
     }
     task.exclusive = extensions.exclusive;
+    spec.restart_unhealthy = extensions.restart_unhealthy;
     if let Some(build) = &mut build {
         build.set_default_platform(field.keys()?.text("platform")?.unwrap_or_default());
     }

@@ -274,6 +274,11 @@ impl Tables {
         self.tasks.find(Key::Service(service))
     }
 
+    /// Returns the tasks of a service, each after its [past runs](Task::past_runs).
+    pub fn runs_of_service(&self, service: ServiceId) -> impl Iterator<Item = Arc<Task>> {
+        self.tasks_of_service(service).flat_map(|task| task.past_runs().map(Arc::new).chain([task.clone()]))
+    }
+
     /// Returns the tasks assigned to a node, in the order of their IDs.
     pub fn tasks_of_node(&self, node: NodeId) -> impl Iterator<Item = &Arc<Task>> {
         self.tasks.find(Key::Node(node))

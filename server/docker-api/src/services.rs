@@ -29,7 +29,7 @@ use skep_model::port::{PortConfig, Protocol};
 use skep_model::service::UpdateConfig;
 use skep_model::task::RestartPolicy;
 use skep_model::units::Nanos;
-use skep_model::{SecretBytes, Service, ServiceSpec};
+use skep_model::{ClusterVersion, SecretBytes, Service, ServiceSpec};
 use skep_raft_store::Tables;
 
 use super::images::registry_auth;
@@ -253,6 +253,7 @@ fn keep_own_fields(spec: &mut ServiceSpec, before: &ServiceSpec, removed: &str) 
     removed.keep("Schedule", &mut spec.schedule, &before.schedule);
     removed.keep("Routes", &mut spec.routes, &before.routes);
     removed.keep("FreshVolumes", &mut spec.fresh_volumes, &before.fresh_volumes);
+    removed.keep("RestartUnhealthy", &mut spec.restart_unhealthy, &before.restart_unhealthy);
     removed.keep("Autoscale", &mut spec.autoscale, &before.autoscale);
     removed.keep("Prefer", &mut spec.prefer, &before.prefer);
     removed.keep("DependsOn", &mut spec.depends_on, &before.depends_on);
@@ -366,7 +367,8 @@ pub(super) async fn update(
                 tables.application_name(before.owner).unwrap_or_default(),
             )?;
             let is_forced = spec.task_template.force_update != before.spec.task_template.force_update;
-            if is_forced && !parse_flag("keepImage", &query.keep_image)? {
+            let is_restart = is_forced && parse_flag("keepImage", &query.keep_image)?;
+            if is_forced && !is_restart {
                 let chosen_at = images::image_chosen_at(&tables, before);
                 warnings.extend(images::follow_local_tags(&state, &scope, chosen_at, &mut spec, &before.spec).await?);
             }
@@ -377,7 +379,12 @@ pub(super) async fn update(
             }
             platforms::update(&state, &before.spec, &mut spec).await?;
             warnings.extend(warnings::for_spec(&state, &spec, Some(&before.spec)));
-            ServiceChange::Spec(Box::new(spec))
+            // While the cluster is being upgraded, the leader may not know restarts yet.
+            if is_restart && tables.require_version(ClusterVersion::COMPOSE_CONTAINERS, "a restart").is_ok() {
+                ServiceChange::Restart(Box::new(spec))
+            } else {
+                ServiceChange::Spec(Box::new(spec))
+            }
         }
         "previous" => {
             if let Some(restored) = previous_version::restored_spec(before)

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use axum::body::Body;
 use axum::extract::Path;
@@ -29,6 +29,8 @@ use crate::logs::{LogParams, QUEUED_FRAMES_MAX, response};
 
 /// The delay before a node is asked again doubles from the first value up to the second.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
+/// The delay before the log of a container that has exited is read again.
+const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a node may be unreachable before a client that follows its logs gets a warning.
 const WARNING_DELAY: Duration = Duration::from_secs(5);
 /// The time in which a client gets only one warning about an unreachable node, not one per task.
@@ -151,14 +153,27 @@ impl TaskLogRelay {
         let mut applied = self.manager.store().applied();
         loop {
             let Some(tasks) = select(&self.manager.stale_view()) else { return };
-            let started = tasks.into_iter().filter(|task| task.status.state >= TaskState::Running);
-            started.filter(|task| known.insert(task.id)).for_each(|task| self.spawn(task));
+            let started = tasks.iter().filter(|task| task.status.state >= TaskState::Running || task.has_process());
+            for task in started.filter(|task| known.insert(task.id)) {
+                let Some(mut reader) = self.reader(task.clone()) else { continue };
+                reader.position = end_of_previous_task(task, &tasks).map(LogPosition::after_time);
+                reader.spawn();
+            }
             tokio::select! {
                 () = self.lines.closed() => return,
                 changed = applied.changed() => if changed.is_err() { return },
             }
         }
     }
+}
+
+/// Returns the time at which the previous task of an inherited container has ended. The lines until then are old.
+fn end_of_previous_task(task: &Task, tasks: &[Arc<Task>]) -> Option<Timestamp> {
+    let container = &task.inherited.as_ref()?.id;
+    let ended = tasks.iter().filter(|other| other.id != task.id).map(|other| &other.status);
+    let same =
+        ended.filter(|status| status.container_status.as_ref().is_some_and(|own| own.container_id == *container));
+    same.map(|status| status.timestamp).max()
 }
 
 /// Reads the log of one task from its node.
@@ -192,7 +207,14 @@ impl TaskLogReader {
         let mut was_interrupted = false;
         loop {
             let state = self.relay.manager.stale_view().tasks.get(self.task.id).map(|task| task.status.state);
-            let Err(error) = self.read_rest().await else { return };
+            let Err(error) = self.read_rest().await else {
+                // The log of a container ends with each run, but its node may start it again.
+                if !self.relay.options.follow || state.is_none_or(TaskState::is_terminal) || self.has_passed_end() {
+                    return;
+                }
+                tokio::time::sleep(RESTART_POLL_INTERVAL).await;
+                continue;
+            };
             let may_retry = self.relay.options.follow && state.is_some();
             if error.is_unavailable() && may_retry {
                 was_interrupted = true;
@@ -219,6 +241,11 @@ impl TaskLogReader {
             tokio::time::sleep(delay).await;
             delay = (2 * delay).min(RETRY_DELAYS.1);
         }
+    }
+
+    /// Returns whether the time is past the last one for which the client wants lines.
+    fn has_passed_end(&self) -> bool {
+        self.relay.options.until.is_some_and(|until| until <= Timestamp::from_system(SystemTime::now()))
     }
 
     async fn read_rest(&mut self) -> Result<(), ApiError> {

@@ -85,6 +85,7 @@ fn service_notes<'a>(tables: &Tables, services: impl Iterator<Item = &'a Arc<Ser
     let notes = services.filter(|service| !service.removed && service.one_off.is_none()).flat_map(|service| {
         [
             problems::interruption_note(tables, service, now()),
+            problems::restart_note(tables, service, now()),
             problems::socket_warning(tables, service.owner, &service.spec),
             skep_manager_core::managed_volumes::pause_note(tables, service),
         ]

@@ -10,7 +10,7 @@ use skep_model::target::Frontend;
 use skep_model::task::StartSign;
 use skep_model::{Task, TaskStatus};
 
-use crate::listening::{Listeners, is_server};
+use crate::listening::{Listeners, has_any_port, is_server};
 use crate::reporter::TaskStatusReporter;
 
 /// The delay between two checks of a starting task.
@@ -91,6 +91,12 @@ pub(super) async fn report_changes(reporter: &TaskStatusReporter, task: &Task, e
         let is_unreachable = reachable.is_empty() && !published.is_empty();
         if !is_unreachable {
             loopback.retain(|port| published.contains(port));
+        }
+
+        if reachable.is_empty() && !status.has_other_ports && task.follows_compose && has_any_port(container.pid).await
+        {
+            status.has_other_ports = true;
+            reporter.amend(task.id, |reported| reported.has_other_ports = true);
         }
 
         // Keep the last report if the task has closed all ports, as it does before it exits.

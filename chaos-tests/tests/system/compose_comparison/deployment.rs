@@ -253,7 +253,7 @@ impl Container {
 }
 
 /// Sends a request to `probe.sh`, and returns the body of the response.
-fn get(address: &str, port: u16, action: &str) -> anyhow::Result<String> {
+pub(super) fn get(address: &str, port: u16, action: &str) -> anyhow::Result<String> {
     let mut stream = TcpStream::connect_timeout(&SocketAddr::new(address.parse()?, port), LIMIT)?;
     stream.set_read_timeout(Some(LIMIT))?;
     stream.write_all(format!("GET /cgi-bin/{action} HTTP/1.0\r\n\r\n").as_bytes())?;
@@ -262,7 +262,7 @@ fn get(address: &str, port: u16, action: &str) -> anyhow::Result<String> {
 }
 
 /// Returns the first observation that `is_final`, or the last one after [`LIMIT`], so that the other seeds continue.
-fn poll<T>(observe: impl Fn() -> T, is_final: impl Fn(&T) -> bool) -> T {
+pub(super) fn poll<T>(observe: impl Fn() -> T, is_final: impl Fn(&T) -> bool) -> T {
     let deadline = Instant::now() + LIMIT;
     wait_for("the deadline", Duration::MAX, || {
         let is_last = Instant::now() >= deadline;

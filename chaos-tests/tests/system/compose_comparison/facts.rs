@@ -12,7 +12,6 @@ const MESSAGES: &[(&str, &str, &[&str])] = &[
     ("owner and mode", "/mnt/settings", &["services.SERVICE.configs", "belongs to root and has mode 0444"]),
     ("owner and mode", "/run/secrets", &["services.SERVICE.secrets", "belongs to root and has mode 0444"]),
     ("owner and mode", "/mnt/scratch", &["services.SERVICE.tmpfs", "has mode 1777"]),
-    ("file outside of volumes", "/tmp", &["a restart creates a new container"]),
 ];
 
 /// The kinds of facts that say whether something is `kept`. Skep may keep more than Docker: no program relies on

@@ -246,14 +246,14 @@ fn depends_on(dependencies: &[(&str, Condition)]) -> String {
 }
 
 /// A source of random choices that are the same on each machine.
-struct Dice(Xoshiro256PlusPlus);
+pub(super) struct Dice(pub(super) Xoshiro256PlusPlus);
 
 impl Dice {
-    fn chance(&mut self, percent: u32) -> bool {
+    pub(super) fn chance(&mut self, percent: u32) -> bool {
         self.0.random_ratio(percent, 100)
     }
 
-    fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+    pub(super) fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.0.random_range(..choices.len())]
     }
 

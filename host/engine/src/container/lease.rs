@@ -35,6 +35,11 @@ pub(crate) fn has_ended(run_dir: &Path) -> bool {
     run_dir.join(ENDED).exists()
 }
 
+/// Forgets that an earlier lease has ended, before the container runs again.
+pub(crate) fn forget_end(run_dir: &Path) {
+    disk::remove_any(&run_dir.join(ENDED));
+}
+
 /// Returns zero if the file cannot be read.
 fn time_left(run_dir: &Path) -> Duration {
     let nanos = fs::read_to_string(run_dir.join(LEASE)).ok().and_then(|text| text.parse().ok());

@@ -32,6 +32,8 @@ pub(crate) enum LifecycleEvent {
     RestartFailed,
     /// The container must never run again.
     Retired,
+    /// The stopped container has got a new configuration, and is like a new one, apart from its files.
+    Reconfigured,
     /// The delay before an automatic restart is over.
     DelayEnded,
     /// The container's first process has started.
@@ -77,6 +79,10 @@ impl ContainerLifecycle {
     ) -> LifecycleAction {
         match event {
             LifecycleEvent::Retired => self.desired_state = DesiredState::Retired,
+            LifecycleEvent::Reconfigured => {
+                *self = Self::default();
+                *state = ContainerState::Created;
+            }
             LifecycleEvent::StartRequested | LifecycleEvent::RestartRequested | LifecycleEvent::RestartFailed
                 if self.desired_state == DesiredState::Retired => {}
             LifecycleEvent::StartRequested => {

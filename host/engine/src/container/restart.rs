@@ -12,7 +12,7 @@ const SUCCESSFUL_START: Duration = Duration::from_secs(10);
 
 /// The restart delay and the number of failures of one container.
 #[derive(Clone, Debug)]
-pub(crate) struct RestartBackoff {
+pub struct RestartBackoff {
     delay: Duration,
     failures: u32,
 }
@@ -27,18 +27,24 @@ impl RestartBackoff {
     /// Returns the delay before the restart of a container that ran for `ran` and exited with
     /// `code`, or `None` if it is not restarted.
     pub(crate) fn handle_exit(&mut self, policy: RestartPolicy, code: i32, ran: Duration) -> Option<Duration> {
-        if ran >= SUCCESSFUL_START {
-            *self = Self::default();
-        }
+        let delay = self.next_delay(ran);
         let restarts = match policy {
             RestartPolicy::No => false,
             RestartPolicy::Always | RestartPolicy::UnlessStopped => true,
             RestartPolicy::OnFailure { retries_max } => code != 0 && (retries_max == 0 || self.failures < retries_max),
         };
         self.failures += 1;
+        restarts.then_some(delay)
+    }
+
+    /// Returns the delay before the restart of a container that ran for `ran`, and doubles the next one.
+    pub fn next_delay(&mut self, ran: Duration) -> Duration {
+        if ran >= SUCCESSFUL_START {
+            *self = Self::default();
+        }
         let delay = self.delay;
         self.delay = (self.delay * 2).min(DELAY_MAX);
-        restarts.then_some(delay)
+        delay
     }
 }
 

@@ -25,6 +25,7 @@ use crate::queries::releases::{release, releases, services_of};
 use crate::risks::{self, Change, Source};
 use crate::services::host_names;
 use crate::services::orchestrator::readiness::{self, Readiness};
+use crate::services::orchestrator::single_runs;
 
 /// Creates the release `id`, unless the application already runs this spec, or is on its way to it.
 pub(crate) fn deploy(
@@ -81,7 +82,7 @@ pub(crate) fn deploy(
         let is_forced = deployment.force_recreate.contains(name) && tables.services.contains(service.id);
         let needs_restart = is_forced || ends_confinement && has_confined_tasks(tables, &service);
         if needs_restart && !services::gets_new_tasks(draft, &service) {
-            services::restart(draft, &service)?;
+            services::recreate(draft, &service)?;
             watched.insert(name.clone());
         }
     }
@@ -338,7 +339,7 @@ fn restart_stalled(
         let has_failed = readiness_of(draft.tables(), &service, draft.now()) == Readiness::Failed;
         let needs_update = match services::runs_once(&service.spec) {
             true => !changed.contains(name) && (version == Version::New || was_stopped || has_failed),
-            false => has_failed,
+            false => has_failed || single_runs::is_any_lost(draft.tables(), &service, draft.now()),
         };
         if needs_update && service.spec.mode.is_job() {
             services::update(draft, &service, service.spec.clone())?;

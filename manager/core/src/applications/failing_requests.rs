@@ -238,7 +238,8 @@ fn undisturbed_since(
         let tasks = || tables.tasks_of_service(other.id);
         // The restarts of these services are no news.
         let was_failing = failing.contains(&other.spec.name);
-        let is_periodic = tasks().filter(|task| task.status.state == TaskState::Complete).count() >= 2;
+        let is_periodic =
+            tables.runs_of_service(other.id).filter(|run| run.status.state == TaskState::Complete).count() >= 2;
         if was_failing || is_periodic {
             continue;
         }
@@ -246,7 +247,7 @@ fn undisturbed_since(
         let up_since = |task: &Arc<Task>| {
             let node = tables.nodes.get(task.node_id?).filter(|node| node.status.state == NodeState::Ready)?;
             let is_up = task.is_runnable()
-                && task.is_ready()
+                && task.is_serving()
                 && listening::closed_port(&other.spec, other.previous_spec.as_ref(), task, Novelty::Spec, now)
                     .is_none();
             is_up.then(|| task.meta.updated_at.max(node.status.since))

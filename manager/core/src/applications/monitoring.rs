@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use skep_model::application::{ApplicationSpec, Fallback, MONITORING_PERIOD, MonitoringWindow, Rollout};
 use skep_model::condition::ConditionKind;
-use skep_model::task::{RestartCondition, Slot};
+use skep_model::task::{FailureKind, RestartCondition, Slot};
 use skep_model::{Application, NodeState, Service, Task, TaskState, Timestamp};
 use skep_tables::Tables;
 
@@ -97,7 +97,7 @@ pub(super) fn fallback_of(tables: &Tables, application: &Application, rollout: &
 pub(super) fn failing_services(tables: &Tables, application: &Application, now: Timestamp) -> BTreeSet<String> {
     let has_failed = |service: &Arc<Service>| {
         !service.spec.mode.is_job()
-            && tables.tasks_of_service(service.id).all(|task| task.status.state != TaskState::Running)
+            && tables.tasks_of_service(service.id).all(|task| !task.is_up())
             && readiness::assess(tables, service, now, 0).readiness == Readiness::Failed
     };
     let is_crashing = |service: &Arc<Service>| {
@@ -124,7 +124,8 @@ fn crashes_of(tables: &Tables, service: &Arc<Service>, start: Timestamp, now: Ti
     // Exit code 0 is no crash: many queue workers exit after a while on purpose, and rely on their restart.
     let has_crashed =
         |task: &Arc<Task>| task.status.state == TaskState::Failed && period.contains(&task.meta.updated_at);
-    if service.spec.mode.is_job() || service.stopped || !tables.tasks_of_service(service.id).any(has_crashed) {
+    if service.spec.mode.is_job() || service.stopped || !tables.runs_of_service(service.id).any(|run| has_crashed(&run))
+    {
         return None;
     }
 
@@ -137,9 +138,8 @@ fn crashes_of(tables: &Tables, service: &Arc<Service>, start: Timestamp, now: Ti
         }
     }
 
-    let has_other_replica = tables
-        .tasks_of_service(service.id)
-        .any(|task| task.status.state == TaskState::Running && !slots.contains_key(&task.slot));
+    let has_other_replica =
+        tables.tasks_of_service(service.id).any(|task| task.is_up() && !slots.contains_key(&task.slot));
     let crashes = slots.into_values().max_by_key(Vec::len)?;
     let task = Arc::clone(crashes.last()?);
     let run_long =
@@ -147,7 +147,11 @@ fn crashes_of(tables: &Tables, service: &Arc<Service>, start: Timestamp, now: Ti
 
     // Do not wait for a third crash while nothing serves, or if it may not fit into the period.
     let keeps_crashing = crashes.len() >= if run_long || !has_other_replica { 2 } else { CRASHES_MAX };
-    let verdict = if keeps_crashing { "keeps crashing" } else { "has crashed, and is not restarted" };
+    let verdict = match task.status.failure {
+        _ if !keeps_crashing => "has crashed, and is not restarted",
+        FailureKind::Unhealthy if task.follows_compose => "stays unhealthy",
+        _ => "keeps crashing",
+    };
     let cause = format!("service {} {verdict}: {}", service.spec.name, task.status.error);
     Some(Crashes {
         last_at: task.meta.updated_at,
@@ -167,7 +171,7 @@ fn dependencies_up_since(tables: &Tables, service: &Service) -> Option<Timestamp
         let live = || tables.tasks_of_service(other.id).filter(|task| task.is_runnable());
         let up_since = |task: &Arc<Task>| {
             let node = tables.nodes.get(task.node_id?).filter(|node| node.status.state == NodeState::Ready)?;
-            Some(task.running_since?.max(node.status.since))
+            Some(task.up_since()?.max(node.status.since))
         };
         match live().filter_map(up_since).min() {
             Some(start) => since = since.max(start),

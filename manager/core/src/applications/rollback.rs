@@ -384,8 +384,8 @@ fn interrupted_start(draft: &Draft<'_>, application: &Application) -> Option<Str
         let is_kept = after.is_some_and(|after| !after.removed && after.spec.task_template == *template);
 
         let tasks = || before.tasks_of_service(service.id).filter(|task| task.spec == *template);
-        let has_crashed =
-            tasks().any(|task| task.status.state == TaskState::Failed && task.status.interruption.is_none());
+        let mut runs = before.runs_of_service(service.id).filter(|run| run.spec == *template);
+        let has_crashed = runs.any(|run| run.status.state == TaskState::Failed && run.status.interruption.is_none());
         let is_starting = tasks().any(|task| {
             let status = &task.status;
             let has_process = status.container_status.as_ref().is_some_and(|container| container.pid != 0);

@@ -227,7 +227,7 @@ fn early_fault(
         // A service that is gone may be this one under its old name.
         let mut names = earlier.iter().flat_map(|spec| &spec.services).map(|old| &old.spec.name);
         let has_predecessor = names.any(|name| *name == service.spec.name || tables.services.by_name(name).is_none());
-        let is_down = tables.tasks_of_service(service.id).all(|task| task.status.state != TaskState::Running);
+        let is_down = tables.tasks_of_service(service.id).all(|task| !task.is_up());
         let crash = progress.failed.iter().find(|task| task.status.interruption.is_none());
         if let Some(task) = crash.filter(|_| has_predecessor && is_down)
             && wakeup.has_passed(task.meta.updated_at, OUTAGE_TIMEOUT, now)
@@ -256,7 +256,7 @@ fn failing_services(
         if is_failing || service.id == first.id {
             let serves = tables.tasks_of_service(service.id).any(|task| {
                 let is_new = task.is_runnable() && task.spec == service.spec.task_template;
-                is_new && task.is_ready() && closed_route_port(task).is_none()
+                is_new && task.is_serving() && closed_route_port(task).is_none()
             });
             failing.insert(service.spec.name.clone(), serves);
         }
@@ -276,11 +276,10 @@ fn has_rolled_itself_back(application: &Application, service: &Service) -> bool 
 /// Returns the task whose failure has made a service roll itself back.
 fn failed_task_of_previous_spec(tables: &Tables, service: &Service) -> Option<Arc<Task>> {
     let template = &service.previous_spec.as_ref()?.task_template;
-    let tasks = tables.tasks_of_service(service.id).filter(|task| task.spec == *template);
+    let tasks = tables.runs_of_service(service.id).filter(|task| task.spec == *template);
     tasks
         .filter(|task| matches!(task.status.state, TaskState::Failed | TaskState::Rejected))
         .max_by_key(|task| task.meta.created_at)
-        .cloned()
 }
 
 /// Returns a job of a rollout that a failover or a recovery has interrupted or undone. The new code must not run then.

@@ -189,7 +189,10 @@ fn apply_one(
 /// Updates a service as `service update` does. With an unchanged spec, that runs a job again or
 /// resumes a paused update.
 pub(super) fn update(draft: &mut Draft<'_>, before: &Service, spec: ServiceSpec) -> Result<(), ControlError> {
-    let change = ServiceChange::Spec(Box::new(spec));
+    apply_change(draft, before, ServiceChange::Spec(Box::new(spec)))
+}
+
+fn apply_change(draft: &mut Draft<'_>, before: &Service, change: ServiceChange) -> Result<(), ControlError> {
     draft.change(|tables, tx| service::update(tables, tx, before.id, before.meta.version, change))?;
 
     // The operation of the release stands for the updates of its services.
@@ -204,11 +207,20 @@ pub(super) fn update(draft: &mut Draft<'_>, before: &Service, spec: ServiceSpec)
     Ok(())
 }
 
-/// Gives a service new tasks with the same settings.
+/// Gives a service new tasks with the same settings. Under `skep up`, they keep their containers.
 pub(super) fn restart(draft: &mut Draft<'_>, service: &Service) -> Result<(), ControlError> {
+    apply_change(draft, service, ServiceChange::Restart(Box::new(forced_spec(service))))
+}
+
+/// Gives a service new tasks with the same settings, and new containers.
+pub(super) fn recreate(draft: &mut Draft<'_>, service: &Service) -> Result<(), ControlError> {
+    update(draft, service, forced_spec(service))
+}
+
+fn forced_spec(service: &Service) -> ServiceSpec {
     let mut spec = service.spec.clone();
     Arc::make_mut(&mut spec.task_template).force_update = spec.task_template.force_update.wrapping_add(1);
-    update(draft, service, spec)
+    spec
 }
 
 /// Returns whether `draft` gives an existing service new tasks.

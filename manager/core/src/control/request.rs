@@ -78,7 +78,7 @@ pub(super) fn existing_outcome(tables: &Tables, request: RequestId, command: &Co
             let rotates = *rotate_worker_token || *rotate_manager_token || *rotate_unlock_key;
             done(!rotates && tables.cluster()?.spec == *spec)
         }
-        Command::UpdateService { id, change: ServiceChange::Spec(spec), .. } => {
+        Command::UpdateService { id, change: ServiceChange::Spec(spec) | ServiceChange::Restart(spec), .. } => {
             // Complete the spec in the same way as the command does before it stores the spec.
             let mut wanted = (**spec).clone();
             network::resolve(tables, &mut wanted).ok()?;

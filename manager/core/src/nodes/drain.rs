@@ -317,7 +317,7 @@ pub fn effects(tables: &Tables, node: &Node, moves_volumes: bool, now: Timestamp
     let mut effects = Vec::new();
     for (name, (service, tasks)) in by_service {
         let all = || tables.tasks_of_service(service.id).filter(|task| runs(task));
-        let serves_elsewhere = all().any(|task| task.node_id != Some(node.id) && task.is_ready());
+        let serves_elsewhere = all().any(|task| task.node_id != Some(node.id) && task.is_serving());
         let own_move = moves.iter().find(|planned| planned.task.service_id == service.id);
         let reasons = Vec::from_iter(tasks.iter().filter_map(|task| reason_to_wait(&after, task)));
         effects.push(match reasons.first() {

@@ -11,6 +11,8 @@ use skep_model::{Service, Task, TaskSpec, TaskState, Timestamp};
 use skep_tables::Tables;
 
 use super::nodes;
+use crate::managed_volumes::mounts::uses_local_volumes;
+use crate::services::orchestrator::single_runs;
 
 /// A service is in a crash loop after this many failures within [`LOOP_WINDOW`].
 const LOOP_FAILURES: usize = 3;
@@ -31,26 +33,70 @@ pub(super) fn has_failed(task: &Task) -> bool {
         || task.status.state == TaskState::Complete && must_run && !task.has_ended_on_purpose()
 }
 
-/// Returns the failed tasks with this spec, oldest first.
-pub(super) fn failed_with<'a>(spec: &TaskSpec, tasks: &[&'a Task]) -> Vec<&'a Task> {
-    let mut failed: Vec<&Task> = tasks.iter().copied().filter(|task| has_failed(task) && *task.spec == *spec).collect();
+/// Returns the failed tasks with this spec, and the past failures of all such tasks, oldest first.
+pub(super) fn failed_with(spec: &TaskSpec, tasks: &[&Task]) -> Vec<Task> {
+    let mut failed = Vec::new();
+    let may_have_failed = |task: &&&Task| has_failed(task) || !task.status.past_failures.is_empty();
+    for &task in tasks.iter().filter(may_have_failed).filter(|task| *task.spec == *spec) {
+        // A failing health check has interrupted nothing while the task goes on.
+        let has_interrupted = |run: &Task| run.status.failure != FailureKind::Unhealthy || !task.is_runnable();
+        failed.extend(task.past_runs().filter(has_interrupted).chain([task.clone()]).filter(has_failed));
+    }
     failed.sort_by_key(|task| task.status.timestamp);
     failed
 }
 
 /// Explains the latest failure of a task with the service's current spec.
 pub(super) fn of_latest(tables: &Tables, service: &Service, tasks: &[&Task]) -> Option<Problem> {
-    failed_with(&service.spec.task_template, tasks).last().map(|task| explain(tables, service, task, tasks))
+    let spec = &service.spec.task_template;
+    let unhealthy = || tasks.iter().filter(|task| task.spec == *spec).flat_map(|task| task.past_runs()).last();
+    let latest = failed_with(spec, tasks).pop().or_else(|| unhealthy().filter(has_failed))?;
+    Some(explain(tables, service, &latest, tasks))
 }
 
 /// Explains the failures of a service whose tasks run at the moment, but will probably fail again.
 pub(super) fn crash_loop(tables: &Tables, service: &Service, tasks: &[&Task], now: Timestamp) -> Option<Problem> {
     let mut failed = failed_with(&service.spec.task_template, tasks);
-    let latest = *failed.last()?;
+    let latest = failed.last()?.clone();
     failed.retain(|task| task.slot == latest.slot && now.since(task.status.timestamp) < LOOP_WINDOW);
     let first = failed.first().filter(|_| failed.len() >= LOOP_FAILURES)?;
     let interval = latest.status.timestamp.since(first.status.timestamp) / u32::try_from(failed.len() - 1).ok()?;
-    (now.since(latest.status.timestamp) < LOOP_END.max(interval * 2)).then(|| explain(tables, service, latest, tasks))
+    (now.since(latest.status.timestamp) < LOOP_END.max(interval * 2)).then(|| explain(tables, service, &latest, tasks))
+}
+
+/// Explains why a running task is unhealthy, if one is.
+pub(super) fn unhealthy(tables: &Tables, service: &Service, tasks: &[&Task]) -> Option<Problem> {
+    let task = tasks.iter().find(|task| task.is_runnable() && task.status.unhealthy)?;
+    let name = &service.spec.name;
+    let node = tables.nodes.get(task.node_id?)?.display_name();
+    let mut remedy = Remedy::run("Read its log, and check the services that it needs", format!("skep logs {name}"));
+    if !service.spec.restart_unhealthy {
+        remedy = remedy
+            .and(Remedy::run("If it hangs, restart it", format!("skep restart {name}")))
+            .and(Remedy::say("To restart it whenever it is unhealthy, set 'x-restart-unhealthy: true'"));
+    }
+    let evidence = vec![format!("{} on node {node}: {}", task.slot_name(), task.status.message)];
+    Some(Problem { evidence, task: task.id.to_string(), ..Problem::new("its health check fails").with_remedy(remedy) })
+}
+
+/// Explains a run that is not repeated, although its node is lost or was removed.
+pub(super) fn lost_run(tables: &Tables, service: &Service, tasks: &[&Task], now: Timestamp) -> Option<Problem> {
+    let again = single_runs::command_to_repeat(service);
+    // A task with data has to wait for its node in any case.
+    if let Some(task) = tasks.iter().find(|task| single_runs::is_lost(tables, task, now) && !uses_local_volumes(task)) {
+        let node = tables.nodes.get(task.node_id?)?.display_name();
+        let cause = format!("node {node} is down, and may still run it. Its restart policy forbids a second run");
+        let remedy = Remedy::say(format!("Bring node {node} back")).or(Remedy::run("Run it again", again));
+        return Some(Problem { node, ..Problem::new(cause).with_remedy(remedy) });
+    }
+
+    let is_last = |task: &Task| {
+        tasks.iter().all(|other| other.slot != task.slot || other.meta.spec_version <= task.meta.spec_version)
+    };
+    let is_orphan = |task: &Task| task.status.state == TaskState::Orphaned && task.desired_state < TaskState::Remove;
+    tasks.iter().find(|task| task.spec.forbids_restart() && is_orphan(task) && is_last(task))?;
+    let cause = "its node was removed from the cluster. Its restart policy forbids a second run";
+    Some(Problem::new(cause).with_remedy(Remedy::run("Run it again", again)))
 }
 
 /// Describes the failure of a task as an event in the past. Returns `None` if the task has left no cause.
@@ -83,8 +129,9 @@ pub(super) fn explain(tables: &Tables, service: &Service, task: &Task, tasks: &[
     if !task.status.error.is_empty() && !reason.cause.contains(&task.status.error) {
         reason.evidence.push(format!("{} on node {node_name}: {}", task.slot_name(), task.status.error));
     }
-    if let [first, .., last] = &failed_with(&task.spec, tasks)[..] {
-        let count = failed_with(&task.spec, tasks).len();
+    let failed = failed_with(&task.spec, tasks);
+    if let [first, .., last] = &failed[..] {
+        let count = failed.len();
         let time = last.status.timestamp.since(first.status.timestamp);
         reason.evidence.push(format!("its last {count} failures were within {}", describe_duration(time)));
     }
@@ -104,7 +151,7 @@ fn interrupted(service: &Service, task: &Task, interruption: Interruption, node:
     };
     let policy = task.spec.restart_policy.clone().unwrap_or_default();
     let may_give_up = policy.condition == RestartCondition::None || policy.max_attempts.is_some_and(|count| count > 0);
-    let next = if !may_give_up || task.status.state == TaskState::Shutdown {
+    let next = if !may_give_up || task.status.state == TaskState::Shutdown && !task.spec.forbids_restart() {
         Remedy::say("The cluster starts a new task by itself")
     } else if service.spec.schedule.is_some() {
         Remedy::run("Wait for the next run, or start one", format!("skep service trigger {name}"))
@@ -125,6 +172,18 @@ pub fn interruption_note(tables: &Tables, service: &Service, now: Timestamp) -> 
     let slot = task.slot_name();
     let age = describe_duration(age);
     Some(format!("{slot} on node {node} was found interrupted {age} ago: {}", interruption.describe()))
+}
+
+/// Describes the latest recent exit after which a node has restarted a container of the service.
+#[must_use]
+pub fn restart_note(tables: &Tables, service: &Service, now: Timestamp) -> Option<String> {
+    let live = tables.tasks_of_service(service.id).filter(|task| task.is_runnable());
+    let failures = live.flat_map(|task| task.status.past_failures.iter().map(move |failure| (task, failure)));
+    let exits = failures.filter(|(_, failure)| failure.kind != FailureKind::Unhealthy && !failure.error.is_empty());
+    let (task, exit) = exits.max_by_key(|(_, failure)| failure.stored_at)?;
+    let age = Some(now.since(exit.stored_at)).filter(|age| *age < INTERRUPTION_REPORT_TIME)?;
+    let node = tables.nodes.get(task.node_id?)?.display_name();
+    Some(format!("{} on node {node} was restarted {} ago: {}", task.slot_name(), describe_duration(age), exit.error))
 }
 
 /// Returns the state to which a service's application returns if its release fails now.
@@ -177,7 +236,7 @@ fn by_kind(tables: &Tables, service: &Service, task: &Task, node: &str) -> Probl
             format!("it failed, and lacked the secret {secret} that its settings refer to"),
             Remedy::say(format!("Create the secret if necessary, and list {secret} under 'secrets' of the service")),
         ),
-        (FailureKind::Unhealthy, ..) if status.state == TaskState::Starting => (
+        (FailureKind::Unhealthy, ..) if status.state == TaskState::Starting && task.keeps_starting => (
             "its health check has not passed yet. The task goes on, because it may be recovering its data".to_owned(),
             Remedy::run("See its progress", format!("skep logs {name}"))
                 .and(Remedy::run("If it hangs, restart it", format!("skep restart {name}"))),

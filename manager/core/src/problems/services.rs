@@ -126,7 +126,10 @@ pub(super) fn find(tables: &Tables, service: &Service, refusals: &Refusals, now:
     let tasks = current_run(tables, service);
     let TaskCounts { running, desired, completed } = count_run(tables, service, &tasks);
     let update = service.update_status.as_ref();
-    if service.spec.mode.is_job() {
+    if let Some(reason) = failures::lost_run(tables, service, &tasks, now) {
+        let kind = if service.spec.mode.is_job() { "job" } else { "service" };
+        add(ProblemKind::Tasks, format!("{kind} {name} has lost its node"), reason);
+    } else if service.spec.mode.is_job() {
         if let Some(reason) = failures::of_latest(tables, service, &tasks).filter(|_| completed == 0) {
             add(ProblemKind::Tasks, format!("job {name} has failed"), reason);
         } else if let Some(reason) = find_waiting_reason(tables, service, refusals) {
@@ -134,6 +137,8 @@ pub(super) fn find(tables: &Tables, service: &Service, refusals: &Refusals, now:
         }
     } else if let Some(reason) = (running < desired).then(|| missing_reason(tables, refusals, service, 0)).flatten() {
         add(ProblemKind::Tasks, format!("service {name} runs {running} of {desired} tasks"), reason);
+    } else if let Some(reason) = failures::unhealthy(tables, service, &tasks) {
+        add(ProblemKind::Tasks, format!("service {name} is unhealthy"), reason);
     } else if let Some(reason) = failures::crash_loop(tables, service, &tasks, now) {
         add(ProblemKind::Tasks, format!("service {name} keeps restarting"), reason);
     } else if let Some(reason) = paused_task(tables, &tasks) {
@@ -218,6 +223,13 @@ fn violated_constraint(tables: &Tables, service: &Service, tasks: &[&Task]) -> O
     })
 }
 
+/// Returns whether the node is starting a task's container again, because its program has exited.
+fn is_restarting(task: &Task) -> bool {
+    let last = task.status.past_failures.last().map(|failure| task.ended_by(failure));
+    task.status.state == TaskState::Starting
+        && last.is_some_and(|run| failures::has_failed(&run) && run.status.failure != FailureKind::Unhealthy)
+}
+
 fn is_pending(task: &Task) -> bool {
     task.status.state == TaskState::Pending && task.desired_state.is_wanted()
 }
@@ -293,6 +305,7 @@ fn missing_reason(tables: &Tables, refusals: &Refusals, service: &Service, depth
                 finished += 1;
                 continue;
             }
+            _ if is_restarting(newest) => Some(newest),
             _ => recent.find(|task| !task.status.error.is_empty() || failures::has_failed(task)).copied(),
         };
         starting = Some(newest);
@@ -311,6 +324,9 @@ fn missing_reason(tables: &Tables, refusals: &Refusals, service: &Service, depth
             Some(failures::explain(tables, service, task, &all))
         }
         None if task.status.failure == FailureKind::Unhealthy => Some(failures::explain(tables, service, task, &all)),
+        None if is_restarting(task) => {
+            task.past_runs().last().map(|run| failures::explain(tables, service, &run, &all))
+        }
         _ if is_pending(task) => pending_reason(tables, refusals, service, task, depth),
         Some(node) if task.status.error.is_empty() => {
             Some(Problem::new(format!("node {} is {}", node.display_name(), node.status.state.as_str())))

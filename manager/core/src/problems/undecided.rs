@@ -114,7 +114,7 @@ fn of_service(tables: &Tables, service: &Service, now: Timestamp) -> Vec<Option<
 fn required_uptime(task: &Task, tasks: &[&Task]) -> Duration {
     let mut crashed = failed_with(&task.spec, tasks);
     crashed.retain(|other| other.slot == task.slot && other.status.interruption.is_none());
-    let [_, .., last] = crashed[..] else { return Duration::ZERO };
+    let [_, .., last] = &crashed[..] else { return Duration::ZERO };
     let run = last.running_since.map_or(Duration::ZERO, |since| last.status.timestamp.since(since));
     if run > FAILED_RUN_MAX { Duration::ZERO } else { run * 2 }
 }

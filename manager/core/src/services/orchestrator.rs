@@ -1,7 +1,7 @@
 //! Decides which tasks each service should have, and on which nodes they run.
 //!
-//! A *slot* is the place of one replica, such as `web.2`. A task runs only once: when it ends, or must change, its slot
-//! gets a new task. A *plan* compares services with their tasks, and returns one transaction with the necessary
+//! A *slot* is the place of one replica, such as `web.2`. When its task ends, or must change, the slot gets a new
+//! task, which may take over the old one's container (`containers`). A *plan* compares services with their tasks, and returns one transaction with the necessary
 //! changes:
 //!
 //! 1. `scope` selects the services that may need a change.
@@ -17,6 +17,7 @@
 
 mod addressing;
 mod colocation;
+mod containers;
 mod csi_volumes;
 pub(crate) mod dependencies;
 pub(crate) mod forecast;
@@ -33,7 +34,9 @@ mod room;
 mod schedule;
 mod scope;
 mod service_plan;
+pub(crate) mod single_runs;
 mod standbys;
+mod unhealthy;
 mod update_config;
 mod update_progress;
 mod updater;

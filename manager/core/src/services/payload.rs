@@ -257,6 +257,7 @@ mod tests {
                 original_ports: None,
                 failing_routes: Default::default(),
                 closed_frontends: Default::default(),
+                restarted_since: None,
             });
             if has_old_task {
                 tx.create(task);

@@ -194,6 +194,7 @@ pub(crate) fn update(
     let before = find(tables, id)?;
     ControlError::check_version("service", version, &before.meta)?;
     let mut service = (**before).clone();
+    let is_restart = matches!(change, ServiceChange::Restart(_));
     match change {
         ServiceChange::RollBack => {
             let restored = previous_version::restored_spec(before).filter(|_| !has_failed_previous_spec(before));
@@ -207,7 +208,7 @@ pub(crate) fn update(
             service.awaits_dependencies = false;
             roll_back(&mut service, restored, tx.at, "manually requested rollback");
         }
-        ServiceChange::Spec(mut spec) => {
+        ServiceChange::Spec(mut spec) | ServiceChange::Restart(mut spec) => {
             check_same_application(tables, before, &spec)?;
             set_labels(tables, service.owner, &mut spec);
             spec.validate()?;
@@ -219,6 +220,10 @@ pub(crate) fn update(
             service.awaits_dependencies = !spec.depends_on.is_empty();
             keep_default_privileges(&service.spec, &mut spec);
             keep_author(tables, before, &mut spec);
+            let forced = before.spec.task_template.force_update;
+            if spec.task_template.force_update != forced {
+                service.restarted_since = is_restart.then(|| before.restarted_since.unwrap_or(forced));
+            }
             // An unfinished update casts no doubt on the spec if it only moves tasks, or only waits for nodes.
             let is_proven = !before.moving.is_empty() || only_lacks_nodes(tables, before);
             replace_spec(&mut service, *spec, is_proven, tx.at);
@@ -418,6 +423,8 @@ pub enum ServiceChange {
     Spec(Box<ServiceSpec>),
     /// Restores the spec that the service had before its last update.
     RollBack,
+    /// Like `Spec`, but a raised `force_update` keeps the containers of `skep up`.
+    Restart(Box<ServiceSpec>),
 }
 
 #[cfg(test)]

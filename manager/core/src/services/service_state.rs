@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use skep_model::schedule::ScheduleStatus;
-use skep_model::{Service, ServiceId, TaskState, Timestamp};
+use skep_model::{Service, ServiceId, Timestamp};
 use skep_tables::{Tables, Transaction};
 
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
+use crate::services::orchestrator::single_runs;
 
 /// Returns a copy of a service that has not been removed.
 pub(crate) fn load(tables: &Tables, id: ServiceId) -> Result<Service, ControlError> {
@@ -34,7 +35,7 @@ pub(crate) fn stop(tables: &Tables, tx: &mut Transaction, id: ServiceId) -> Resu
     Ok(Outcome::Done)
 }
 
-/// Starts a service that is stopped, or whose tasks have all ended.
+/// Starts a service that is stopped, whose tasks have all ended, or whose only run is lost with its node.
 pub(crate) fn start(
     tables: &Tables,
     tx: &mut Transaction,
@@ -45,10 +46,11 @@ pub(crate) fn start(
     ControlError::check_version("service", version, &service.meta)?;
     let tasks = || tables.tasks_of_service(id);
     let has_exited =
-        tasks().any(|task| matches!(task.status.state, TaskState::Complete | TaskState::Failed | TaskState::Rejected));
-    if has_exited && service.spec.schedule.is_none() && !tasks().any(|task| task.is_runnable()) {
+        tasks().any(|task| single_runs::has_ended_unasked(task)) && !tasks().any(|task| task.is_runnable());
+    if (has_exited || single_runs::is_any_lost(tables, &service, tx.at)) && service.spec.schedule.is_none() {
         // The restart policy may forbid another task with the same spec.
         let template = Arc::make_mut(&mut service.spec.task_template);
+        service.restarted_since.get_or_insert(template.force_update);
         template.force_update = template.force_update.wrapping_add(1);
         service.job_status = service.job_status.map(|job| job.next(tx.at));
         service.update_status = None;
@@ -65,6 +67,7 @@ pub(crate) fn trigger(
     number: u64,
 ) -> Result<Outcome, ControlError> {
     let mut service = load(tables, id)?;
+    single_runs::give_up_lost_runs(tables, &mut service, tx.at);
     let name = &service.spec.name;
     let conflict = |message: String| Err(ControlError::new(ControlErrorKind::Conflict, message));
     let (Some(schedule), Some(job)) = (&service.spec.schedule, service.job_status) else {

@@ -451,7 +451,7 @@ fn service_state(task: &Task, node: Option<&Node>) -> (bool, Option<TaskReadines
     let may_run = node.is_some_and(|node| may_run(task, node));
     // If a ready task's node is down, each node decides by itself whether to use the task.
     let is_reachable = !is_down || readiness.is_some();
-    (may_run && is_reachable && task.is_ready() && task.desired_state.is_wanted(), readiness)
+    (may_run && is_reachable && task.is_serving() && task.desired_state.is_wanted(), readiness)
 }
 
 /// Returns whether nothing says that the container of a task has ended, or soon will.
@@ -459,14 +459,15 @@ fn may_run(task: &Task, node: &Node) -> bool {
     !node.description.is_shutting_down && !node.description.exited_tasks.contains(&task.id)
 }
 
-/// Returns [`OverlayTask::last_resort`]. A task with a readiness check has its own rule.
+/// Returns [`OverlayTask::last_resort`].
 fn last_resort(tables: &Tables, task: &Task) -> Option<LastResort> {
-    let node = tables.nodes.get(task.node_id?).filter(|node| task.spec.ready.is_none() && may_run(task, node))?;
+    let node = tables.nodes.get(task.node_id?).filter(|node| may_run(task, node))?;
     if !node.is_down_for(task.id) {
-        let is_starting = task.status.state == TaskState::Starting && task.is_runnable() && task.has_process();
-        let is_own = |&id: &NetworkId| tables.networks.get(id).is_some_and(|network| network.owner == task.owner);
-        let own_networks = task.networks.iter().map(|joined| joined.network).filter(is_own);
-        return (is_starting && task.follows_compose).then(|| LastResort::Starting(own_networks.collect()));
+        return networks_without_health(tables, task).map(LastResort::Starting);
+    }
+    // A task with a readiness check has its own rule.
+    if task.spec.ready.is_some() {
+        return None;
     }
 
     // Once the cluster has given a task up, another copy of its data may be the current one.
@@ -476,6 +477,18 @@ fn last_resort(tables: &Tables, task: &Task) -> Option<LastResort> {
         && tables.services.get(task.service_id).is_some_and(is_wanted);
     let may_serve = task.is_ready() && !task.spec.exclusive && !node.taints.is_out_of_service;
     (may_serve && (task.is_runnable() || awaits_replacement)).then_some(LastResort::NodeIsDown)
+}
+
+/// Returns the networks in which a container of `skep up` is reachable although it is not healthy, or `None` if it is
+/// healthy or must get no connections.
+fn networks_without_health(tables: &Tables, task: &Task) -> Option<Vec<NetworkId>> {
+    let is_fenced = task.spec.ready.is_some() && !task.is_ready();
+    if !task.follows_compose || !task.is_runnable() || !task.has_process() || task.is_up() || is_fenced {
+        return None;
+    }
+    // Only its own application may need a container that has never worked, for example to set it up.
+    let is_own = |id: NetworkId| tables.networks.get(id).is_some_and(|network| network.owner == task.owner);
+    Some(task.networks.iter().map(|joined| joined.network).filter(|&id| task.has_been_up() || is_own(id)).collect())
 }
 
 /// Returns whether the containers of a node can be expected to answer.

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use skep_manager_core::plan::entry_limits::ENTRY_LEN_MAX;
 use skep_model::id::is_container_id;
 use skep_model::port::PortConfig;
-use skep_model::task::PortStatus;
+use skep_model::task::{PastFailure, PortStatus};
 use skep_model::{NodeId, Task, TaskId, TaskState, TaskStatus, Timestamp, encoding, with_causes};
 use skep_raft_store::{Store, Tables, Transaction};
 use skep_rpc::grpc::{StatusBatch, TaskStatusUpdate};
@@ -100,6 +100,11 @@ fn truncate_texts(mut status: TaskStatus) -> TaskStatus {
     status.error.truncate(status.error.floor_char_boundary(ERROR_LEN_MAX));
     status.message.truncate(status.message.floor_char_boundary(TEXT_LEN_MAX));
     status.host_shortage = status.host_shortage.map(|user| format!("{user:.TEXT_LEN_MAX$}"));
+    status.past_failures.truncate(PastFailure::KEPT);
+    for failure in &mut status.past_failures {
+        failure.error.truncate(failure.error.floor_char_boundary(ERROR_LEN_MAX));
+        failure.host_shortage = failure.host_shortage.take().map(|user| format!("{user:.TEXT_LEN_MAX$}"));
+    }
     status.listening_ports.truncate(LISTENING_PORTS_MAX);
     status.loopback_ports.truncate(LISTENING_PORTS_MAX);
     // Clients put this id into URLs, and managers forward requests for it to the node.
@@ -166,10 +171,10 @@ async fn write_all(store: &Store, mut reports: mpsc::Receiver<QueuedReport>) {
     }
 }
 
-/// Adds a report to the statuses that wait. A status only replaces one that is in the same or an earlier state.
+/// Adds a report to the statuses that wait. A status only replaces one that it can follow.
 fn merge(newest: &mut LatestStatuses, Report { node, statuses }: Report) {
     for (id, status) in statuses {
-        let newer = newest.get(&(id, node)).is_none_or(|before| before.state <= status.state);
+        let newer = newest.get(&(id, node)).is_none_or(|before| status.can_follow(before));
         if newer {
             newest.insert((id, node), status);
         }
@@ -191,15 +196,17 @@ fn transaction(tables: &Tables, newest: &LatestStatuses) -> (Transaction, Option
         }
         let Some(task) = tables.tasks.get(id).filter(|task| task.node_id == Some(node)) else { continue };
         let mut status = restrict_ports(status, task);
-        if status.state.is_terminal() {
+        if status.state != TaskState::Running {
             // Keep the ports on which the task listened. Its replacement is expected to open the same ones.
             status.listening_ports.clone_from(&task.status.listening_ports);
         }
-        if status.state < task.status.state || status == task.status {
+        if !status.can_follow(&task.status) {
             continue;
         }
-        let running_since = task.running_since.or_else(|| (status.state == TaskState::Running).then_some(now));
-        let changed = Task { status, running_since, ..(**task).clone() };
+        let changed = task.with_report(status, now, tables.index + 1);
+        if changed.status == task.status {
+            continue;
+        }
         len += encoding::encode(&changed).len();
         transaction.update(changed);
     }

@@ -51,6 +51,7 @@ fn service(name: &str, change: impl FnOnce(&mut ServiceSpec)) -> Object {
         original_ports: None,
         failing_routes: Default::default(),
         closed_frontends: Default::default(),
+        restarted_since: None,
     })
 }
 

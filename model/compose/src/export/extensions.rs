@@ -94,6 +94,7 @@ pub(super) fn add_to_service(entry: &mut Entry, spec: &ServiceSpec) {
         entry.set("x-ready", times.with("retries", check.retries));
     }
     entry.set("x-exclusive", spec.task_template.exclusive);
+    entry.set("x-restart-unhealthy", spec.restart_unhealthy);
 }
 
 /// Adds the policies that the services have for a volume. `key` returns the key of a service.

@@ -67,7 +67,20 @@ keys! {
         ///
         /// The price: the task is killed if the managers have no quorum for 15 s. See [Data](../guide/data.md).
         exclusive as "x-exclusive": bool,
-        /// A check that decides whether a running task gets connections. Unlike a health check, it restarts nothing.
+        /// Restarts a container whenever it becomes unhealthy, one replica at a time.
+        ///
+        /// ```yaml
+        /// services:
+        ///   worker:
+        ///     image: shop-worker
+        ///     healthcheck: { test: ./check-queue }
+        ///     x-restart-unhealthy: true
+        /// ```
+        ///
+        /// Use it for a program that hangs now and then. If the check also fails while another service is away, the
+        /// restarts interrupt work that would have gone on. Stacks always replace unhealthy tasks.
+        restart_unhealthy as "x-restart-unhealthy": bool,
+        /// A check that decides whether a running task gets connections. A task that fails it is not a problem.
         ///
         /// ```yaml
         /// services:

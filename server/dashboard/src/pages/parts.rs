@@ -298,7 +298,9 @@ pub(super) fn task_state(tables: &Tables, task: &Task) -> Badge {
         state if state.is_terminal() => Badge(IDLE, state.as_str()),
         _ if is_lost => Badge(WARN, "unknown"),
         _ if !task.desired_state.is_wanted() => Badge(BUSY, "stopping"),
+        TaskState::Running if task.status.unhealthy => Badge(WARN, "unhealthy"),
         TaskState::Running => Badge(GOOD, "running"),
+        TaskState::Starting if task.status.restarts > 0 => Badge(WARN, "restarting"),
         state => Badge(BUSY, state.as_str()),
     }
 }

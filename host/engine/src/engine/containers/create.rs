@@ -10,8 +10,9 @@ use skep_images::store::Image;
 use super::Containers;
 use crate::container::config::{ContainerConfig, ContainerMount, MountSource, NamespaceMode, NetworkMode};
 use crate::container::id_map::IdMap;
+use crate::container::lifecycle::LifecycleEvent;
 use crate::container::state::ContainerState;
-use crate::container::{names, targets};
+use crate::container::{lease, names, targets};
 use crate::engine::container::{Container, ContainerRecord};
 use crate::engine::error::{EngineError, disk_error};
 use crate::engine::now;
@@ -32,6 +33,51 @@ impl Containers {
         merge_image(&mut config, &image);
         config.no_new_privileges.get_or_insert(self.config.no_new_privileges);
         self.create_from_layers(config, image.layers)
+    }
+
+    /// Stops a container, and gives it a new configuration, also a new name. It keeps its id, its image, its files and
+    /// its anonymous volumes, and can then be started, even if it was retired.
+    pub async fn reconfigure(&self, name: &str, mut config: ContainerConfig) -> Result<(), EngineError> {
+        let container = self.table.find(name)?;
+        self.retire(&container.id).await?;
+        let _guard = container.begin_operation().await?;
+        let old = container.config();
+
+        // Complete the configuration as `create` does, but with the choices that were made then.
+        let image = self.images.store().find(&old.image_id).ok_or_else(|| EngineError::NoImage(old.image.clone()))?;
+        config.image_id.clone_from(&old.image_id);
+        merge_image(&mut config, &image);
+        config.no_new_privileges.get_or_insert(self.config.no_new_privileges);
+        self.check(&config).map_err(EngineError::Invalid)?;
+        self.config.defaults.apply(&mut config);
+        config.id_map.clone_from(&old.id_map);
+        config.storage = old.storage;
+        if config.hostname.is_empty() {
+            config.hostname = self.shared_hostname(&config);
+        }
+        if config.hostname.is_empty() {
+            config.hostname.clone_from(&old.hostname);
+        }
+        keep_chosen_mounts(&mut config.mounts, &old.mounts);
+
+        let _volume_guard = self.volumes.prevent_removal();
+        self.volumes.create_for(&mut config)?;
+        {
+            let containers = self.table.lock();
+            if let Some(other) =
+                containers.values().find(|other| other.id != container.id && other.has_name(&config.name))
+            {
+                return Err(EngineError::NameTaken { name: config.name, id: other.id.clone() });
+            }
+            *container.config.lock().expect("no thread panics while holding the lock") = Arc::new(config);
+        }
+        lease::forget_end(&container.dirs.run);
+        container.handle(LifecycleEvent::Reconfigured);
+        container.save().map_err(disk_error(format!("saving container {}", container.id)))?;
+        if old.name != container.name() {
+            self.events.emit_for_container(&container, "rename", &[("oldName", format!("/{}", old.name))]);
+        }
+        Ok(())
     }
 
     /// Checks mount targets and the parent cgroup.
@@ -154,6 +200,20 @@ impl Containers {
             return Ok(Some(map.clone()));
         };
         Err(EngineError::Invalid(reason.into()))
+    }
+}
+
+/// Gives anonymous volumes and mounted images the sources that the engine has chosen for them in `old`.
+fn keep_chosen_mounts(mounts: &mut [ContainerMount], old: &[ContainerMount]) {
+    for mount in mounts {
+        let is_chosen = match &mount.source {
+            MountSource::Volume { name, .. } => name.is_empty(),
+            MountSource::Image { .. } => true,
+            MountSource::Bind { .. } | MountSource::Tmpfs { .. } => false,
+        };
+        if let Some(earlier) = old.iter().find(|earlier| is_chosen && earlier.target == mount.target) {
+            mount.source = earlier.source.clone();
+        }
     }
 }
 

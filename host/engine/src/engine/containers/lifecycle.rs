@@ -562,6 +562,13 @@ impl Containers {
         }
     }
 
+    /// Counts a restart of a container whose restart policy the caller applies.
+    pub fn count_restart(&self, name: &str) {
+        if let Ok(container) = self.table.find(name) {
+            container.handle(LifecycleEvent::DelayEnded);
+        }
+    }
+
     /// Waits for the end of a [`restart`](Self::restart), if one is in progress. Returns whether the
     /// container is running.
     pub async fn is_running_after_restart(&self, name: &str) -> bool {

@@ -64,6 +64,7 @@ pub(super) fn check_service(tables: &Tables, application: &Application, spec: &S
         autoscale: _,
         prefer: _,
         fresh_volumes: _,
+        restart_unhealthy: _,
     } = spec;
     check_task(tables, application.owner(), task_template)?;
     volume_policies.iter().try_for_each(|policy| check_volume(tables, application.owner(), &policy.volume))?;

@@ -35,7 +35,13 @@ pub fn of_commit(tables: &Tables, commit: &Commit) -> Vec<HistoryEvent> {
             (Some(Object::Release(old)), Some(Object::Release(new))) => recorder.release(old, new),
             (Some(Object::Service(old)), Some(Object::Service(new))) => recorder.service(Some(old), new),
             (None, Some(Object::Service(new))) => recorder.service(None, new),
-            (Some(Object::Task(old)), Some(Object::Task(new))) => recorder.task(old, new),
+            (Some(Object::Task(old)), Some(Object::Task(new))) => {
+                let known = old.status.past_failures.last().map_or(0, |failure| failure.number);
+                for failure in new.status.past_failures.iter().filter(|failure| failure.number > known) {
+                    recorder.task(old, &new.ended_by(failure));
+                }
+                recorder.task(old, new);
+            }
             (Some(Object::Node(old)), Some(Object::Node(new))) => recorder.node(old, new),
             (Some(Object::Node(old)), None) => recorder.about_node(old, "was removed from the cluster"),
             (Some(Object::VolumeOperation(old)), Some(Object::VolumeOperation(new))) => recorder.operation(old, new),

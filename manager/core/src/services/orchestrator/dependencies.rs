@@ -139,7 +139,8 @@ fn unmet(tables: &Tables, waiting: &Service, dependency: &Dependency) -> Option<
         DependencyCondition::ServiceHealthy => "is healthy",
         DependencyCondition::ServiceCompletedSuccessfully => "has completed",
     };
-    let last_failed = tasks.iter().filter(|task| has_failed(task)).max_by_key(|task| task.meta.spec_version);
+    let runs = tasks.iter().flat_map(|&task| task.past_runs().map(Arc::new).chain([task.clone()]));
+    let last_failed = runs.filter(|task| has_failed(task)).max_by_key(|task| task.meta.spec_version);
     let last_failure = last_failed.map(|task| task.status.error.clone());
     Some(Wait { reason: format!("waits until {name} {condition}"), last_failure })
 }
@@ -164,7 +165,7 @@ fn is_met(condition: DependencyCondition, service: &Service, tasks: &[&Arc<Task>
         // A service also counts as healthy if one of its tasks was healthy and then completed.
         DependencyCondition::ServiceHealthy => tasks.iter().any(|task| {
             // Skip running tasks with an error: the error means that the task's node is down.
-            let runs = task.is_runnable() && task.is_ready() && task.status.error.is_empty();
+            let runs = task.is_runnable() && task.is_serving() && task.status.error.is_empty();
             runs || (task.status.state == TaskState::Complete && task.running_since.is_some())
         }),
         DependencyCondition::ServiceCompletedSuccessfully => {
@@ -186,7 +187,9 @@ fn has_starting_replica(tasks: &[&Arc<Task>]) -> bool {
             && (TaskState::Assigned..TaskState::Running).contains(&task.status.state)
             && task.status.error.is_empty()
     };
-    let is_first = |task: &Task| tasks.iter().all(|other| other.id == task.id || other.slot != task.slot);
+    let is_first = |task: &Task| {
+        task.status.restarts == 0 && tasks.iter().all(|other| other.id == task.id || other.slot != task.slot)
+    };
     tasks.iter().any(|task| is_starting(task) && is_first(task))
 }
 

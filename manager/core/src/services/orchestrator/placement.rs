@@ -131,6 +131,16 @@ fn decide(
             continue;
         } else if let Some(decision) = place_by_volumes(cluster, view, task, &affinity, wakeup) {
             decision
+        } else if let Some(node) = node_of_container(view, task, &affinity) {
+            match place_on(view, node, task) {
+                Ok(place) => Ok(place),
+                // The task that has the container is still stopping, and may hold the port or the memory.
+                Err(_) if priority == Priority::Occupied && !cluster.must_evict_tasks(node) => continue,
+                Err(_) => {
+                    groups.add(priority, task, affinity);
+                    continue;
+                }
+            }
         } else {
             groups.add(priority, task, affinity);
             continue;
@@ -144,6 +154,12 @@ fn decide(
     }
     decisions.extend(place_groups(view, &Vec::from_iter(groups.groups.into_values())));
     decisions
+}
+
+/// Returns the node with the container that a task has inherited, unless the task should avoid that node.
+fn node_of_container(view: &ClusterView, task: &Task, affinity: &VolumeAffinity) -> Option<NodeId> {
+    let node = task.inherited.as_ref()?.node;
+    (!affinity.avoided.contains(&node) && !view.is_failing(node, task.service_id)).then_some(node)
 }
 
 /// Returns the tasks that wait for a node, in the order in which they are placed.

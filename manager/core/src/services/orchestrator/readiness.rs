@@ -119,14 +119,15 @@ pub(crate) fn assess_slots(
     let current = || plan.changes.iter().map(|change| &change.task).filter(is_current);
     // The last change of a task counts, and not its creation: a task may have waited for a dependency, for an operation on
     // its volumes, or for its restart delay.
-    let is_recent = |task: &&Arc<Task>| task.meta.version > since;
-    let failed: Vec<_> = current().filter(is_recent).filter(|task| has_failed(task)).cloned().collect();
+    let runs = current().flat_map(|task| task.past_runs().map(Arc::new).chain([task.clone()]));
+    let recent: Vec<Arc<Task>> = runs.filter(|task| task.meta.version > since).collect();
+    let failed: Vec<_> = recent.iter().filter(|task| has_failed(task)).cloned().collect();
     let counts = count_slots(&plan, &cluster, slots, may_finish);
     let (readiness, detail) = summarize(service, &counts, &failed);
 
     // A restart is no progress, so only the first run in each slot counts.
     let mut first_runs: BTreeMap<Slot, Timestamp> = BTreeMap::new();
-    for task in current().filter(is_recent) {
+    for task in &recent {
         if let Some(at) = task.running_since.or_else(|| task.is_done().then_some(task.meta.updated_at)) {
             first_runs.entry(task.slot).or_insert(at);
         }
@@ -179,6 +180,9 @@ fn count_slots(
             state if !state.is_terminal() && !task.status.error.is_empty() => {
                 counts.waiting = Some(task.status.error.clone());
             }
+            TaskState::Running if task.is_runnable() && !plan.is_job() && task.status.unhealthy => {
+                counts.waiting = Some(format!("{} is unhealthy", task.slot_name()));
+            }
             TaskState::Running if task.is_runnable() && !plan.is_job() => {
                 counts.running += 1;
                 if task.is_ready() || only.is_some() {
@@ -196,7 +200,10 @@ fn count_slots(
                 counts.waiting = Some(task.status.message.clone());
             }
             TaskState::Complete if may_finish => counts.finished += 1,
-            TaskState::Failed | TaskState::Rejected if is_final() => counts.given_up = Some(task.status.error.clone()),
+            TaskState::Orphaned if is_final() => counts.given_up = Some(task.status.message.clone()),
+            TaskState::Failed | TaskState::Rejected | TaskState::Shutdown if is_final() => {
+                counts.given_up = Some(task.status.error.clone());
+            }
             _ => {}
         }
     }

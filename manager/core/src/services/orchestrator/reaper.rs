@@ -8,7 +8,7 @@ use skep_model::{Task, TaskState};
 use skep_tables::Key;
 
 use super::service_plan::ServicePlan;
-use super::{ClusterSnapshot, StoreOperation};
+use super::{ClusterSnapshot, StoreOperation, containers};
 use crate::managed_volumes::mounts::uses_local_volumes;
 use crate::services::leases::may_hold_lease;
 
@@ -56,6 +56,7 @@ fn history_limit(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>) -> Option<us
 
 /// Deletes the ended tasks of each slot that are not among its `limit` newest tasks.
 fn limit_history(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>, limit: usize) {
+    let with_container = containers::needed_tasks(plan);
     let mut per_slot: BTreeMap<Slot, usize> = BTreeMap::new();
     let newest_first = plan.changes.iter_mut().rev();
     for change in newest_first.filter(|change| change.operation != StoreOperation::Delete) {
@@ -67,7 +68,7 @@ fn limit_history(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>, limit: u
         // ended: deleting it would let its replacement start, and both could write to the volume.
         let is_given_up =
             task.desired_state > TaskState::Running && is_abandoned(cluster, task) && !uses_local_volumes(task);
-        if *seen > limit && (task.status.state.is_terminal() || is_given_up) {
+        if *seen > limit && (task.status.state.is_terminal() || is_given_up) && !with_container.contains(&task.id) {
             change.operation = StoreOperation::Delete;
         }
     }

@@ -9,8 +9,8 @@ use skep_model::task::Slot;
 use super::room::Room;
 use super::service_plan::ServicePlan;
 use super::{
-    ClusterSnapshot, NextWakeup, StoreOperation, TaskIdGenerator, colocation, dependencies, one_off, reaper, restart,
-    schedule, updater,
+    ClusterSnapshot, NextWakeup, StoreOperation, TaskIdGenerator, colocation, containers, dependencies, one_off,
+    reaper, restart, schedule, unhealthy, updater,
 };
 
 /// Adds all changes that the service and its tasks need to `plan`.
@@ -42,6 +42,7 @@ pub(super) fn reconcile_service(
         reconcile_slots(plan, cluster, room, ids, wakeup);
     }
 
+    containers::pass_on(plan);
     plan.set_drain_timeouts();
     // Scheduled jobs limit their history in `schedule::reconcile`.
     if plan.service.removed || plan.service.spec.schedule.is_none() {
@@ -69,6 +70,10 @@ fn reconcile_slots(
     plan.stop_misplaced_tasks(cluster, wakeup);
     colocation::stop_separated_tasks(plan, cluster);
     plan.stop_duplicates();
+    if !plan.is_job() {
+        updater::stop_failed_successors(plan);
+        unhealthy::restart_one(plan, cluster);
+    }
     plan.update_targets();
 
     // Scale.
@@ -119,5 +124,6 @@ fn restart_with_previous_version(
     }
     restart::fill_empty_slots(plan, cluster, slots, ids, wakeup);
     restart::start_replacements(plan, cluster, wakeup);
+    containers::pass_on(plan);
     plan.service = current;
 }

@@ -1,4 +1,5 @@
-//! Decides when a slot whose task has ended gets a new task.
+//! Decides when a slot whose task has ended gets a new task. Under `skep up`, an exit usually ends no task, because its
+//! node restarts the container.
 //!
 //! The replacement of a task that ran is created immediately and prepared on its node (desired
 //! state READY). It may run once the restart delay has passed and no other task of the slot is
@@ -14,10 +15,10 @@ use std::time::Duration;
 
 use skep_model::service::UpdateOrder;
 use skep_model::task::{RestartCondition, Slot};
-use skep_model::{Task, TaskState, Timestamp};
+use skep_model::{Task, TaskState};
 
 use super::service_plan::ServicePlan;
-use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator, update_config};
+use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator, single_runs, update_config};
 use crate::managed_volumes::mounts::uses_local_volumes;
 
 /// The restart delay of a service that has not set one.
@@ -121,6 +122,9 @@ pub(super) fn may_restart<'a>(
     wakeup: &mut NextWakeup,
 ) -> bool {
     let state = ended.status.state;
+    if ended.spec.forbids_restart() && single_runs::has_ended_unasked(ended) && !plan.is_dirty(ended) {
+        return false;
+    }
     // The policy only applies to a task of the current spec that has ended by itself.
     if !ended_without_stop(ended) || plan.is_dirty(ended) {
         return true;
@@ -137,15 +141,15 @@ pub(super) fn may_restart<'a>(
     let Some(attempts) = policy.max_attempts.filter(|&attempts| attempts > 0) else { return true };
     let window = policy.window.filter(|window| !window.is_zero()).map(skep_model::units::Nanos::duration);
     let failures = history.filter(|task| !plan.is_dirty(task) && ended_without_stop(task));
-    let recent = failures
-        .map(|task| task.status.timestamp)
-        .filter(|&at| window.is_none_or(|window| cluster.now.end_of_wait(at, window).is_some()));
-    let recent: Vec<Timestamp> = recent.collect();
+    let recent: Vec<&Task> = failures
+        .filter(|task| window.is_none_or(|window| cluster.now.end_of_wait(task.status.timestamp, window).is_some()))
+        .collect();
     // A slot that has failed n times has been restarted only n - 1 times so far. Therefore, compare
-    // with `<=` to allow `attempts` restarts.
-    let allowed = (recent.len() as u64) <= attempts;
+    // with `<=` to allow `attempts` restarts. The restarts by the node count too.
+    let exits = recent.iter().map(|task| task.status.restarts.saturating_add(1)).fold(0, u64::saturating_add);
+    let allowed = exits <= attempts;
     // The slot gets another chance when its oldest failure leaves the window.
-    if !allowed && let (Some(window), Some(&oldest)) = (window, recent.iter().min()) {
+    if !allowed && let (Some(window), Some(oldest)) = (window, recent.iter().map(|task| task.status.timestamp).min()) {
         wakeup.request(oldest.plus(window));
     }
     allowed
@@ -265,13 +269,13 @@ fn delay(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, history: &[&TaskChan
     }
 
     let policy = plan.service.spec.task_template.restart_policy.as_ref();
+    let failures = failures_in_a_row(plan, cluster, history);
     let base = match policy.and_then(|policy| policy.delay) {
         Some(delay) => delay.duration(),
-        // Under Compose, a program that exits in order to restart itself comes back immediately.
-        None if previous.follows_compose && previous.has_ended_on_purpose() => Duration::ZERO,
+        // Under Compose, a container comes back immediately after its first exit.
+        None if previous.follows_compose && !plan.is_job() && failures <= 1 => Duration::ZERO,
         None => DEFAULT_DELAY,
     };
-    let failures = failures_in_a_row(plan, cluster, history);
     let doublings = u32::try_from(failures.saturating_sub(FAILURES_WITHOUT_BACKOFF)).unwrap_or(0).min(DOUBLINGS_MAX);
     // A configured delay above the maximum is kept, but does not grow.
     (base * 2u32.pow(doublings)).min(DELAY_MAX.max(base))

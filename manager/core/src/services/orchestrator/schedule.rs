@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_model::schedule::{JobRun, RunState, Schedule};
-use skep_model::{JobStatus, TaskState};
+use skep_model::{JobStatus, Service, TaskState};
 
 use super::service_plan::ServicePlan;
-use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator, reaper, restart};
+use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator, reaper, restart, single_runs};
 
 /// Number of ended runs that are kept. Older ones are deleted with their tasks and logs.
 const HISTORY_LEN: usize = 10;
@@ -49,13 +49,14 @@ pub(super) fn reconcile(
     // Each active run is planned like a separate job.
     let mut kept = Vec::new();
     for run in &mut runs {
-        let mut changes = by_run.remove(&Some(run.number)).unwrap_or_default();
+        let mut part = plan.with_changes(by_run.remove(&Some(run.number)).unwrap_or_default());
         if run.state == RunState::Active {
-            let mut part = plan.with_changes(changes);
             advance_run(&mut part, run, schedule, cluster, ids, wakeup);
-            changes = part.changes;
+        } else {
+            // A run that was given up still has its lost tasks.
+            part.stop_all_tasks();
         }
-        kept.extend(changes);
+        kept.extend(part.changes);
     }
 
     // The tasks that are left belong to forgotten runs.
@@ -87,10 +88,13 @@ fn start_due_run(plan: &mut ServicePlan, schedule: &Schedule, cluster: &ClusterS
         Some(due) => {
             // The tasks of a stopped run may take a while to end.
             let is_busy = plan.changes.iter().any(|change| restart::blocks_slot(cluster, &change.task));
-            if !status.has_room(schedule) || (is_busy && !schedule.overlap) {
+            let mut next = Service::clone(&service);
+            single_runs::give_up_lost_runs(cluster.tables, &mut next, now);
+            if !next.schedule_status.has_room(schedule) || (is_busy && !schedule.overlap) {
                 return;
             }
-            Arc::make_mut(&mut plan.service).begin_run(Some(due), now);
+            next.begin_run(Some(due), now);
+            plan.service = Arc::new(next);
             if now.since(due) > CATCH_UP_MAX { now } else { due }
         }
     };

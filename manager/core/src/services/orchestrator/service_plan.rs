@@ -11,7 +11,7 @@ use skep_model::service::UpdateBlocker;
 use skep_model::task::{Slot, TaskStatus};
 use skep_model::{Availability, Node, NodeId, Service, ServiceMode, ServiceSpec, Task, TaskState};
 
-use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskChange, TaskIdGenerator, local_volumes};
+use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskChange, TaskIdGenerator, local_volumes, single_runs};
 use crate::managed_volumes::mounts;
 use crate::queries::releases::follows_compose;
 use crate::services::host_names;
@@ -142,7 +142,8 @@ impl ServicePlan {
             // A node that is out of service can still stop its tasks, so they do not wait for it. The primary of a
             // database has to end before a replica takes over.
             if let Some(node) = node.filter(|node| node.taints.is_out_of_service) {
-                if node.is_down_for(task.id) || node.is_drained() {
+                let may_be_repeated = !task.spec.forbids_restart() || is_dirty(&self.service, task);
+                if node.is_down_for(task.id) && may_be_repeated || node.is_drained() {
                     change.advance_desired_state(TaskState::Shutdown);
                 }
                 continue;
@@ -290,7 +291,13 @@ impl ServicePlan {
         let constraints = self.constraints();
         let task = self.service.spec.task_template.clone();
         let files_node = crate::managed_volumes::bind_mounts::files_node(cluster.tables, &task);
-        let live = self.live_slots();
+        let mut live = self.live_slots();
+        // A run that must not be repeated keeps its slot while its node is away.
+        let ended = self.changes.iter().map(|change| &change.task).filter(|task| {
+            let is_drained = task.node_id.and_then(|id| cluster.tables.nodes.get(id)).is_some_and(|it| it.is_drained());
+            task.spec.forbids_restart() && single_runs::has_ended_unasked(task) && !is_drained && !self.is_dirty(task)
+        });
+        live.extend(ended.map(|task| task.slot));
         let fits = move |node: &Node| {
             let takes_tasks = !cluster.is_lost(node.id) && node.spec.availability == Availability::Active;
             (takes_tasks || live.contains(&Slot::Node(node.id)))
@@ -342,7 +349,7 @@ impl ServicePlan {
             if node.is_none() && task.status.state == TaskState::Running {
                 *node = task.node_id;
             }
-            if task.is_ready() {
+            if task.is_serving() {
                 ready.insert(task.slot);
             }
         }
@@ -436,6 +443,8 @@ impl ServicePlan {
             application_name: cluster.tables.application_name(self.service.owner).unwrap_or_default().to_owned(),
             is_one_off: self.service.one_off.is_some(),
             follows_compose,
+            // See `containers::pass_on`.
+            inherited: None,
             keeps_starting: follows_compose && spec.task_template.keeps_data() && !can_return_to_docker,
             host_name: host_names::of_replica(cluster.tables, &self.service, slot),
             usual_ports: self
@@ -480,7 +489,8 @@ fn uses_drained_volume(cluster: &ClusterSnapshot<'_>, task: &Task) -> bool {
 
 /// Returns why a task on a lost node is kept instead of replaced, or `None` if its node is not lost or it is replaced.
 ///
-/// A task is kept if no other node could run its replacement. It may still be running when its node returns.
+/// A task is kept if it must not be repeated, or if no other node could run its replacement. It may still be running when
+/// its node returns.
 fn reason_to_await_node(
     cluster: &ClusterSnapshot<'_>,
     service: &Service,
@@ -491,6 +501,21 @@ fn reason_to_await_node(
     if !cluster.is_lost(task.node_id?) {
         return None;
     }
+    if let Some(reason) = reason_of_placement(cluster, service, constraints, task, wakeup) {
+        return Some(reason);
+    }
+    // A task is outdated once a user has ordered a new run.
+    single_runs::reason_to_keep(cluster.tables, service, task, cluster.now).filter(|_| !is_dirty(service, task))
+}
+
+/// Returns why no other node could run the replacement of a task, if that is so.
+fn reason_of_placement(
+    cluster: &ClusterSnapshot<'_>,
+    service: &Service,
+    constraints: &[Constraint],
+    task: &Task,
+    wakeup: &mut NextWakeup,
+) -> Option<String> {
     // The slot of a global service belongs to its node.
     if matches!(task.slot, Slot::Node(_)) {
         return outage(cluster, service, task);
@@ -557,6 +582,11 @@ pub(super) fn has_failed_move(service: &Service) -> bool {
 
 /// Returns whether a task lacks a setting of the service that only a new task can get.
 fn has_other_settings(service: &Service, task: &Task) -> bool {
+    task.spec.force_update != service.spec.task_template.force_update || has_other_container_settings(service, task)
+}
+
+/// Like [`has_other_settings`], but ignores that a user has asked for new tasks.
+pub(super) fn has_other_container_settings(service: &Service, task: &Task) -> bool {
     // When a service gets its first ingress port or route, its tasks must be replaced to get an
     // address in the ingress network. With its last one, they must leave that network. Other changes
     // of these do not affect tasks.
@@ -575,5 +605,6 @@ fn has_other_settings(service: &Service, task: &Task) -> bool {
     let mut comparable = (**wanted).clone();
     comparable.container.registry_auth = task.spec.container.registry_auth.clone();
     comparable.placement = task.spec.placement.clone();
+    comparable.force_update = task.spec.force_update;
     *task.spec != comparable || task.ports != ports
 }

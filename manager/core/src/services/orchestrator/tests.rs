@@ -11,6 +11,7 @@ mod incremental_plans;
 mod random_updates;
 mod rebalancing;
 mod service_commands;
+mod single_runs;
 mod site;
 mod standbys;
 mod updates_without_room;

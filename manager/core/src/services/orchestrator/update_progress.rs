@@ -137,7 +137,7 @@ impl Update<'_> {
 
         // The slot has a live task that this update has created.
         if let Some(&task) = new.iter().rfind(|task| self.has_created(task)) {
-            return match task.running_since {
+            return match task.up_since() {
                 // The restart policy keeps replacing the failed task. The update does not wait for that.
                 _ if has_failed => Stage::Idle,
                 // The old task serves until the new one is ready.
@@ -186,8 +186,9 @@ impl Update<'_> {
             if task.meta.created_at > self.cluster.now {
                 // The clock was set back, so the task is older than the update, although its time is later.
                 wakeup.request(task.meta.created_at);
-            } else if self.has_created(task) && !self.has_completed(task) {
-                has_failed |= has_ended_early(task, window);
+            } else if self.has_created(task) {
+                has_failed |= !self.has_completed(task) && has_ended_early(task, window);
+                has_failed |= task.past_runs().any(|run| has_ended_early(&run, window));
             }
         }
         has_failed

@@ -93,6 +93,27 @@ pub(super) fn advance(
     replace_tasks(plan, cluster, batch, config.order, ids);
 }
 
+/// Stops each new task that has failed while the old task of its slot still runs. Its node would keep restarting it.
+pub(super) fn stop_failed_successors(plan: &mut ServicePlan) {
+    let has_failed = |change: &TaskChange| change.is_live() && !change.task.status.past_failures.is_empty();
+    if !plan.changes.iter().any(has_failed) {
+        return;
+    }
+    // The tasks are in the order of their age. After a rollback, the outdated task is the newer one.
+    let mut with_old_task: BTreeSet<Slot> = BTreeSet::new();
+    for index in 0..plan.changes.len() {
+        let change = &plan.changes[index];
+        if !change.is_live() {
+            continue;
+        }
+        if plan.is_dirty(&change.task) {
+            with_old_task.insert(change.task.slot);
+        } else if has_failed(change) && with_old_task.contains(&change.task.slot) {
+            plan.changes[index].advance_desired_state(TaskState::Shutdown);
+        }
+    }
+}
+
 /// Stores `reason` in the service's update status, to tell users why the update has not begun.
 pub(super) fn postpone(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>, reason: &str) {
     let status = plan.service.update_status.as_ref();
@@ -442,7 +463,8 @@ fn finish_start_first(plan: &mut ServicePlan) {
         }
         // Visitors stay with the old task while it listens on the port of a route, and the new task does not yet.
         let would_break_route = new.is_ready() && closed_route_port(new).is_some() && closed_route_port(old).is_none();
-        if !would_break_route && standbys::can_replace(plan, new, old) {
+        let is_worse = new.status.unhealthy && old.is_up();
+        if !would_break_route && !is_worse && standbys::can_replace(plan, new, old) {
             replaced.push(index);
         }
     }
