@@ -9,16 +9,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use skep_engine::{
-    ContainerConfig, ContainerMount, HealthCheck, HostDevice, InMemoryFile, MountSource, NetworkMode, OWN_ADDRESS,
-    PublishedPort, ResourceLimits, TaskNetwork, is_docker_socket,
+    CgroupLimits, ContainerConfig, ContainerMount, HealthCheck, HostDevice, InMemoryFile, MountSource, NetworkMode,
+    OWN_ADDRESS, PublishedPort, ResourceLimits, SharedMemoryMode, TaskNetwork, is_docker_socket,
 };
 use skep_images::store::ImageConfig;
 use skep_log_archive::{Destination, LogKind, LogName, Source};
 use skep_log_drivers::config::LogConfig;
 use skep_model::container::{
-    AppArmorMode, AppArmorOptions, BindOptions, ContainerSpec, DeviceMapping, DnsConfig, Driver, HealthConfig,
-    ImageOptions, Mount, MountKind, Privileges, SeccompMode, SeccompOptions, SelinuxContext, TmpfsOptions,
-    VolumeOptions,
+    AppArmorMode, AppArmorOptions, BindOptions, ContainerSpec, DeviceMapping, DnsConfig, Driver, ExtraSettings,
+    HealthConfig, ImageOptions, Mount, MountKind, Privileges, SeccompMode, SeccompOptions, SelinuxContext,
+    TmpfsOptions, VolumeOptions,
 };
 use skep_model::expansion::{TemplateContext, TemplateNode};
 use skep_model::port::PortConfig;
@@ -92,7 +92,7 @@ pub(crate) fn container_config(
         budget: task.budget.as_deref().cloned(),
         needs_lease: *exclusive,
         oom_score_adj: crate::memory::oom_score_adj(task),
-        limits: limits(resources, task.budget.is_some()),
+        limits: limits(resources, config.limits.cgroup.clone(), task.budget.is_some()),
         network: network(task, networks),
         ports: task.ports.iter().map(port).collect(),
         payloads,
@@ -134,6 +134,7 @@ fn convert_container_spec(
         ulimits,
         privileged,
         devices,
+        extra,
         // Only needed to pull the image.
         registry_auth: _,
         // `SecretAndConfigStore::for_task` turns these into files.
@@ -144,6 +145,16 @@ fn convert_container_spec(
         // Only has a meaning on Windows.
         isolation: _,
     } = spec;
+    let ExtraSettings {
+        options: container_options,
+        limits: cgroup_limits,
+        tmpfs_options,
+        // `node_settings::resolve` looks this up.
+        runtime: _,
+        // The module `hooks` runs these.
+        post_start: _,
+        pre_stop: _,
+    } = *extra;
     let DnsConfig { nameservers, search, options } = dns.unwrap_or_default();
     let health = health_check(healthcheck.as_ref(), image_config.healthcheck.as_ref());
     // `[""]` only removes the image's entrypoint, like `entrypoint: []` in a Compose file.
@@ -175,19 +186,23 @@ fn convert_container_spec(
         dns: nameservers,
         dns_search: search,
         dns_options: options,
+        options: container_options,
+        limits: ResourceLimits { cgroup: cgroup_limits, ..ResourceLimits::default() },
         ..ContainerConfig::default()
     };
     set_privileges(&mut config, privileges.unwrap_or_default())?;
     for mount in mounts {
         add_mount(&mut config, mount, volumes);
     }
+    adjust_tmpfs_mounts(&mut config, tmpfs_options);
     // The other entries are CDI names. The leader has chosen devices for them: see `Task::devices`.
     let by_path = devices.iter().filter(|device| device.path_on_host.starts_with('/'));
     config.devices.extend(by_path.map(device));
     Ok(config)
 }
 
-/// Sets the security options. Fails if the seccomp profile is invalid, or if this node would have to set an SELinux label.
+/// Sets the security options. Fails if the seccomp profile is invalid, or if this node cannot apply the AppArmor profile
+/// or the SELinux label.
 fn set_privileges(config: &mut ContainerConfig, privileges: Privileges) -> Result<(), String> {
     let Privileges { no_new_privileges, seccomp, apparmor, selinux } = privileges;
     config.no_new_privileges = no_new_privileges;
@@ -201,10 +216,10 @@ fn set_privileges(config: &mut ContainerConfig, privileges: Privileges) -> Resul
     }
 
     let AppArmorOptions { mode } = apparmor.unwrap_or_default();
-    config.apparmor = match mode {
-        AppArmorMode::Default => String::new(),
-        AppArmorMode::Disabled => "unconfined".into(),
-    };
+    match mode {
+        AppArmorMode::Default => skep_engine::check_apparmor(&config.options.apparmor)?,
+        AppArmorMode::Disabled => config.options.apparmor = "unconfined".into(),
+    }
 
     let selinux = selinux.unwrap_or_default();
     // Skep sets no labels, so there is nothing to disable. `has_label` reads the other fields.
@@ -234,6 +249,21 @@ fn add_mount(config: &mut ContainerConfig, mut mount: Mount, volumes: &BTreeMap<
     } else {
         config.mounts.push(container_mount(&mount));
     }
+}
+
+/// Gives the tmpfs mounts their further options, which `options_by_target` has.
+fn adjust_tmpfs_mounts(config: &mut ContainerConfig, mut options_by_target: BTreeMap<String, Vec<String>>) {
+    let is_shareable = config.options.shared_memory == SharedMemoryMode::Shareable;
+    config.mounts.retain_mut(|mount| {
+        let MountSource::Tmpfs { size_bytes, options, .. } = &mut mount.source else { return true };
+        // `shm_size` is a mount in the spec. It would hide the directory that other containers share.
+        if is_shareable && mount.target == "/dev/shm" {
+            config.shm_size_bytes = size_bytes.unwrap_or_default();
+            return false;
+        }
+        *options = options_by_target.remove(&mount.target).unwrap_or_default();
+        true
+    });
 }
 
 /// Creates the missing source of a bind mount as a directory, if the mount asks for that (`bind-create-src`).
@@ -429,18 +459,18 @@ pub fn container_mount(mount: &Mount) -> ContainerMount {
 }
 
 /// Converts the limits and reservations to the settings of the container's cgroup.
-fn limits(resources: &ResourceRequirements, is_preview: bool) -> ResourceLimits {
+fn limits(resources: &ResourceRequirements, mut cgroup: CgroupLimits, is_preview: bool) -> ResourceLimits {
     let ResourceRequirements { limits, reservations, swap_bytes, memory_swappiness } = resources.clone();
     let Limits { nano_cpus, memory_bytes, pids } = limits.unwrap_or_default();
     // The container learns its generic resources from variables: see `Task::assigned`.
     let Resources { nano_cpus: reserved_cpus, memory_bytes: reserved_memory, generic: _ } =
         reservations.unwrap_or_default();
 
-    let cpu_shares = if is_preview {
-        PREVIEW_CPU_SHARES
-    } else {
-        u64::try_from(reserved_cpus.0 * SHARES_PER_CPU / NANO_CPUS_PER_CPU).unwrap_or(0)
-    };
+    if is_preview {
+        cgroup.cpu_shares = PREVIEW_CPU_SHARES;
+    } else if cgroup.cpu_shares == 0 {
+        cgroup.cpu_shares = u64::try_from(reserved_cpus.0 * SHARES_PER_CPU / NANO_CPUS_PER_CPU).unwrap_or(0);
+    }
     let memory_swap_bytes = match swap_bytes {
         // The spec limits swap alone, but the engine's limit is for memory plus swap.
         Some(bytes @ 0..) => memory_bytes.0.saturating_add(bytes),
@@ -451,14 +481,13 @@ fn limits(resources: &ResourceRequirements, is_preview: bool) -> ResourceLimits 
     };
     ResourceLimits {
         nano_cpus: nano_cpus.0,
-        cpu_shares,
         memory_bytes: memory_bytes.0,
         memory_reservation_bytes: reserved_memory.0,
         memory_swap_bytes,
         // -1 keeps the setting of the host, as `None` does.
         memory_swappiness: memory_swappiness.and_then(|value| u64::try_from(value).ok()),
         pids: if pids == 0 { crate::host_state::default_process_limit() } else { pids },
-        ..ResourceLimits::default()
+        cgroup,
     }
 }
 
@@ -600,7 +629,7 @@ mod tests {
     fn security_options_only_change_what_they_name() {
         let config = |privileges| convert(|spec| spec.container.privileges = Some(privileges));
         let plain = config(Privileges::default());
-        assert!(plain.seccomp && plain.apparmor.is_empty() && !plain.privileged);
+        assert!(plain.seccomp && plain.options.apparmor.is_empty() && !plain.privileged);
 
         for value in [Some(true), Some(false)] {
             let want = ContainerConfig { no_new_privileges: value, ..plain.clone() };
@@ -614,8 +643,20 @@ mod tests {
             );
         }
         for (mode, profile) in [(AppArmorMode::Default, ""), (AppArmorMode::Disabled, "unconfined")] {
-            let want = ContainerConfig { apparmor: profile.into(), ..plain.clone() };
+            let mut want = plain.clone();
+            want.options.apparmor = profile.into();
             assert_eq!(config(Privileges { apparmor: Some(AppArmorOptions { mode }), ..Privileges::default() }), want);
+        }
+    }
+
+    #[test]
+    fn own_cpu_shares_replace_those_of_the_reservation_except_in_a_preview() {
+        let reservations =
+            Some(Resources { nano_cpus: skep_model::units::NanoCpus(500_000_000), ..Resources::default() });
+        let resources = ResourceRequirements { reservations, ..ResourceRequirements::default() };
+        for (cpu_shares, is_preview, want) in [(0, false, 512), (2048, false, 2048), (2048, true, PREVIEW_CPU_SHARES)] {
+            let own = CgroupLimits { cpu_shares, ..CgroupLimits::default() };
+            assert_eq!(limits(&resources, own, is_preview).cgroup.cpu_shares, want);
         }
     }
 

@@ -114,6 +114,7 @@ async fn send(client: &Client, project: ComposeProject, options: &Options, actio
     let ports =
         project.services.iter().flat_map(|service| service.spec.ports().map(|port| port.exposure(&service.key)));
     let exposures = Vec::from_iter(ports.flatten());
+    check_cluster_version(client, &project).await?;
     let Prepared { mut request, warnings, file_warnings, remarks } =
         prepare(client, project, options, action, BTreeMap::new()).await?;
     warnings.iter().for_each(print_warning);
@@ -135,6 +136,23 @@ async fn send(client: &Client, project: ComposeProject, options: &Options, actio
     changes.notes.iter().for_each(|note| print_note(escape_controls(note)));
     changes.questions.iter().for_each(|question| print_note(new_volumes::explain(question)));
     Ok(changes)
+}
+
+/// Fails if the project has a setting that the cluster is too old for. An old daemon would drop it without a word.
+async fn check_cluster_version(client: &Client, project: &ComposeProject) -> anyhow::Result<()> {
+    let needs = project.services.iter().map(|service| (service.spec.needed_version(), &service.key));
+    let Some((needed, key)) = needs.max().filter(|(needed, _)| *needed > skep_model::ClusterVersion::FIRST) else {
+        return Ok(());
+    };
+    // Only admins may ask.
+    if let Ok(swarm) = client.get::<skep_api_types::swarm::Swarm>("/swarm").await {
+        let current = swarm.cluster_version;
+        anyhow::ensure!(
+            current >= needed,
+            "a setting of service {key} needs cluster version {needed}, but the cluster has version {current}: upgrade all nodes"
+        );
+    }
+    Ok(())
 }
 
 fn has_new_settings(change: &ServiceChange) -> bool {

@@ -195,6 +195,9 @@ pub(crate) struct ContainerCreateArgs {
     /// Optional parent cgroup for the container
     #[arg(long, value_name = "PATH", default_value = "", hide_default_value = true)]
     cgroup_parent: String,
+    /// File mode creation mask of the container's processes, such as 027
+    #[arg(long, value_name = "OCTAL", value_parser = |text: &str| u32::from_str_radix(text, 8))]
+    umask: Option<u32>,
     /// Ulimit option, as NAME=SOFT[:HARD] (repeatable)
     #[arg(long = "ulimit", value_name = "ULIMIT")]
     ulimits: Vec<Ulimit>,
@@ -378,6 +381,7 @@ fn host_config(args: &ContainerCreateArgs) -> anyhow::Result<HostConfig> {
         cgroupns_mode: args.cgroupns.clone(),
         cgroup_parent: args.cgroup_parent.clone(),
         runtime: args.runtime.clone(),
+        umask: args.umask,
         ulimits: args.ulimits.clone(),
         sysctls: to_map(&args.sysctls),
         storage_opt: to_map(&args.storage_opts),

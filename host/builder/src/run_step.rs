@@ -71,7 +71,10 @@ impl StageBuilder {
             is_background,
             oom_score_adj: if is_background { 1000 } else { 0 },
             shm_size_bytes: self.plan.options.shm_size_bytes,
-            cgroup_parent: self.plan.options.cgroup_parent.clone(),
+            options: skep_engine::ContainerOptions {
+                cgroup_parent: self.plan.options.cgroup_parent.clone(),
+                ..Default::default()
+            },
             ulimits: self.plan.options.ulimits.clone(),
             log: LogConfig { driver: LogDriver::None, ..LogConfig::default() },
             payloads: script.into_iter().collect(),

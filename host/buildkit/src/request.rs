@@ -151,11 +151,14 @@ fn limits(attributes: &HashMap<String, String>) -> Result<ResourceLimits, Status
     Ok(ResourceLimits {
         memory_bytes: number("memory")?,
         memory_swap_bytes: number("memswap")?,
-        cpu_shares: positive("cpushares")?,
-        cpu_period_micros: positive("cpuperiod")?,
-        cpu_quota_micros: number("cpuquota")?,
-        cpuset_cpus: text("cpusetcpus"),
-        cpuset_mems: text("cpusetmems"),
+        cgroup: skep_engine::CgroupLimits {
+            cpu_shares: positive("cpushares")?,
+            cpu_period_micros: positive("cpuperiod")?,
+            cpu_quota_micros: number("cpuquota")?,
+            cpuset_cpus: text("cpusetcpus"),
+            cpuset_mems: text("cpusetmems"),
+            ..Default::default()
+        },
         ..ResourceLimits::default()
     })
 }
@@ -240,7 +243,7 @@ mod tests {
         assert_eq!(requested.options.hosts, ["1.2.3.4\ta", "::1\tb"]);
         assert_eq!(requested.options.ulimits[0].hard, 20);
         assert_eq!(
-            (requested.options.limits.memory_bytes, requested.options.limits.cpuset_cpus.as_str()),
+            (requested.options.limits.memory_bytes, requested.options.limits.cgroup.cpuset_cpus.as_str()),
             (64 << 20, "0-1")
         );
         assert_eq!(requested.named["base"], ContextSource::Image("busybox".into()));

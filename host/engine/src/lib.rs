@@ -20,9 +20,10 @@ pub use container::archive::{archive_in_main, archive_out_main};
 pub use container::cdi::{CdiError, is_cdi_name};
 pub use container::cgroup::{CgroupDriver, has_cgroup_controller, has_cgroups_v2};
 pub use container::config::{
-    BlockIoLimit, BlockIoLimitKind, ContainerConfig, ContainerLink, ContainerMount, HealthCheck, HostDevice,
-    InMemoryFile, MountSource, NamespaceMode, NetworkMode, PublishedPort, RequestedSettings, ResourceLimits,
-    RestartPolicy, SharedMemoryMode, StorageDriver, TaskNetwork, UNLIMITED_STOP_TIMEOUT, log_attributes,
+    BlockIoLimit, BlockIoLimitKind, CgroupLimits, ContainerConfig, ContainerLink, ContainerMount, ContainerOptions,
+    HealthCheck, HostDevice, InMemoryFile, MountSource, NamespaceMode, NetworkMode, PublishedPort, RequestedSettings,
+    ResourceLimits, RestartPolicy, SharedMemoryMode, StorageDriver, TaskNetwork, UNLIMITED_STOP_TIMEOUT,
+    log_attributes,
 };
 pub use container::devices::{block_device, contains_device, is_device_rule};
 pub use container::freezing::freeze_main;

@@ -1,15 +1,16 @@
 //! Describes the containers of Compose and of `docker run` as a service.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use skep_api_types::container::{HostConfig, MountPoint, PortBinding};
 use skep_api_types::image::ImageConfig;
 use skep_compose::export::is_generated_label;
+use skep_model::container::options::{CgroupLimits, NamespaceMode};
 use skep_model::container::{
-    AppArmorMode, AppArmorOptions, BindOptions, ContainerSpec, DeviceMapping, DnsConfig, Driver, HealthConfig, Mount,
-    MountKind, Privileges, SeccompMode, SeccompOptions, TmpfsOptions, VolumeOptions,
+    AppArmorMode, AppArmorOptions, BindOptions, ContainerSpec, DeviceMapping, DnsConfig, Driver, ExtraSettings,
+    HealthConfig, Mount, MountKind, Privileges, SeccompMode, SeccompOptions, TmpfsOptions, VolumeOptions,
 };
 use skep_model::id::is_container_id;
 use skep_model::name::scoped_service_name;
@@ -46,8 +47,11 @@ pub(crate) fn spec(
     let is_default_logging = ["json-file", "local"].contains(&logging.driver.as_str()) && logging.config.is_empty();
     let networks = networks(application, replica, members, remarks);
     let mut container = container(replica, remarks);
+    *container.extra = extra_settings(replica);
+    let colocated_with = find_namespace_providers(&mut container.extra, application, replica, members, remarks);
     // Such a container has the name of its host, or of the other container.
-    if host_config.network_mode == "host" || host_config.network_mode.starts_with("container:") {
+    let shares_network = host_config.network_mode == "host" || host_config.network_mode.starts_with("container:");
+    if shares_network || container.extra.options.uts_mode != NamespaceMode::Private {
         container.hostname.clear();
     }
     let task = TaskSpec {
@@ -57,6 +61,7 @@ pub(crate) fn spec(
         log_driver: (!is_default_logging)
             .then(|| Driver { name: logging.driver.clone(), options: logging.config.clone() }),
         networks,
+        colocated_with,
         ..TaskSpec::default()
     };
     ServiceSpec {
@@ -78,18 +83,7 @@ fn check(replica: Replica<'_>, remarks: &mut Remarks) {
             "container {name} has --rm, so Docker would delete it when it stops: create it again without"
         ));
     }
-    let is_shared = |mode: &str| mode == "host" || mode.starts_with("container:");
-    let settings = [
-        ("--pid", is_shared(&config.pid_mode)),
-        ("--ipc", is_shared(&config.ipc_mode)),
-        ("--uts", is_shared(&config.uts_mode)),
-        ("--cpuset-cpus", !config.cpuset_cpus.is_empty()),
-        ("--cpu-shares", config.cpu_shares != 0),
-        ("--device-cgroup-rule", !config.device_cgroup_rules.is_empty()),
-        ("--storage-opt", !config.storage_opt.is_empty()),
-        ("--runtime", !["", "runc"].contains(&config.runtime.as_str())),
-        ("--link", !config.links.is_empty()),
-    ];
+    let settings = [("--storage-opt", !config.storage_opt.is_empty()), ("--link", !config.links.is_empty())];
     for (flag, _) in settings.into_iter().filter(|(_, is_set)| *is_set) {
         remarks.warn(format!("container {name} loses its {flag}, which services do not have"));
     }
@@ -146,6 +140,71 @@ fn container(replica: Replica<'_>, remarks: &mut Remarks) -> ContainerSpec {
     spec
 }
 
+/// Returns the settings that Swarm's services lack, without those that Docker has filled in.
+fn extra_settings(replica: Replica<'_>) -> ExtraSettings {
+    let host = &replica.container.host_config;
+    let mut options = host.options(&replica.container.config);
+    // Docker lists its default paths. A file can only ask for none.
+    options.masked_paths.take_if(|paths| !paths.is_empty() || host.privileged);
+    options.read_only_paths = options.masked_paths.clone();
+    // With cgroups v1, this is Docker's default. Only a container that mounts the host's cgroups depends on it.
+    if !replica.container.mounts.iter().any(|mount| mount.destination == "/sys/fs/cgroup") {
+        options.cgroup_mode = NamespaceMode::Private;
+    }
+    // `privileges` has the first profile, and the second one is the default.
+    if ["unconfined", "docker-default"].contains(&options.apparmor.as_str()) {
+        options.apparmor.clear();
+    }
+
+    let mut tmpfs_options = BTreeMap::new();
+    for (target, list) in &host.tmpfs {
+        let further = list.split(',').filter(|option| skep_compose::values::is_further_tmpfs_option(option));
+        tmpfs_options.insert(target.clone(), further.map(str::to_owned).collect::<Vec<_>>());
+    }
+    tmpfs_options.retain(|_, options| !options.is_empty());
+
+    ExtraSettings {
+        options,
+        // `resources` converts the quota to a number of CPUs.
+        limits: CgroupLimits { cpu_period_micros: 0, cpu_quota_micros: 0, ..host.cgroup_limits() },
+        runtime: if host.runtime == "runc" { String::new() } else { host.runtime.clone() },
+        tmpfs_options,
+        // Compose runs the hooks itself, so Docker does not know them.
+        post_start: Vec::new(),
+        pre_stop: Vec::new(),
+    }
+}
+
+/// Replaces the containers whose PID, IPC or UTS namespace `replica` joins by their services, and returns those.
+fn find_namespace_providers(
+    extra: &mut ExtraSettings,
+    application: &str,
+    replica: Replica<'_>,
+    members: &[&Member<'_>],
+    remarks: &mut Remarks,
+) -> Vec<String> {
+    for mode in extra.options.shareable_namespaces_mut() {
+        let NamespaceMode::Container(other) = mode else { continue };
+        match member_with(members, other) {
+            Some(provider) => *other = scoped_service_name(application, &provider.key),
+            None => {
+                let name = replica.name();
+                remarks
+                    .block(format!("container {name} uses a namespace of container {other:.12}: adopt both together"));
+                *mode = NamespaceMode::Private;
+            }
+        }
+    }
+    let providers: BTreeSet<&String> = extra.namespace_providers().collect();
+    providers.into_iter().cloned().collect()
+}
+
+/// Returns the member that has the container with this name or ID.
+fn member_with<'m, 'a>(members: &[&'m Member<'a>], container: &str) -> Option<&'m Member<'a>> {
+    let is_meant = |replica: &Replica<'_>| replica.container.id.starts_with(container) || replica.name() == container;
+    members.iter().copied().find(|member| member.replicas.iter().any(is_meant))
+}
+
 /// Removes the generated labels, and the settings that the container would get from its image anyway.
 pub(crate) fn remove_defaults(spec: &mut ContainerSpec, image: &ImageConfig) {
     spec.env.retain(|variable| !image.env.contains(variable));
@@ -192,7 +251,8 @@ fn privileges(replica: Replica<'_>, remarks: &mut Remarks) -> Privileges {
                 privileges.seccomp = Some(SeccompOptions { mode: SeccompMode::Unconfined, profile: String::new() });
             }
             ("apparmor", "unconfined") => privileges.apparmor = Some(AppArmorOptions { mode: AppArmorMode::Disabled }),
-            ("label", "disable") => {}
+            // `extra_settings` reads these.
+            ("apparmor" | "systempaths", _) | ("label", "disable") => {}
             (kind, _) => {
                 remarks.warn(format!("container {} has its own {kind} settings: a new file lacks them", replica.name()))
             }
@@ -285,7 +345,8 @@ fn mounts(replica: Replica<'_>) -> Vec<Mount> {
         let size = option("size=").and_then(|size| skep_compose::values::size(size).ok());
         mounts.push(tmpfs(target, size.unwrap_or(0), option("mode=").and_then(|it| u32::from_str_radix(it, 8).ok())));
     }
-    if ![0, SHM_SIZE_DEFAULT].contains(&config.shm_size) {
+    let has_own_shm = ["", "private", "shareable"].contains(&config.ipc_mode.as_str());
+    if has_own_shm && ![0, SHM_SIZE_DEFAULT].contains(&config.shm_size) {
         mounts.push(tmpfs("/dev/shm", config.shm_size, None));
     }
     mounts.sort_by(|a, b| a.target.cmp(&b.target));
@@ -339,8 +400,7 @@ fn networks(
 ) -> Vec<NetworkAttachmentConfig> {
     let name = replica.name();
     if let Some(other) = replica.container.host_config.network_mode.strip_prefix("container:") {
-        let is_it = |it: &Replica<'_>| it.container.id.starts_with(other) || it.name() == other;
-        let Some(provider) = members.iter().find(|member| member.replicas.iter().any(is_it)) else {
+        let Some(provider) = member_with(members, other) else {
             remarks.block(format!("container {name} uses the network of container {other:.12}: adopt both together"));
             return Vec::new();
         };

@@ -131,6 +131,8 @@ fn add_constraints(plan: &Plan<'_>, service: &PlannedService<'_>, spec: &mut Ser
     };
     let is_of_host = task.container.privileged
         || !task.container.devices.is_empty()
+        || task.container.extra.trusted_setting().is_some()
+        || !task.container.extra.limits.block.is_empty()
         || task.networks.iter().any(|it| it.target == "host");
     let has_device = plan.sources().iter().any(|(it, _)| it.service == spec.name && it.kind == SourceKind::Device);
     let needs_node =

@@ -64,6 +64,35 @@ fn file_has_only_what_the_user_has_asked_for() {
 }
 
 #[test]
+fn file_has_the_limits_and_namespaces_of_the_container() {
+    let host_config = json!({
+        "PidMode": "host", "CpuShares": 512, "CpusetCpus": "0", "Runtime": "runsc", "Umask": 0o027,
+        "DeviceCgroupRules": ["c 1:3 r"], "BlkioDeviceReadBps": [{"Path": "/dev/sda", "Rate": 1000}],
+        "SecurityOpt": ["apparmor=own"], "Tmpfs": {"/run": "exec,size=1m"},
+        // Docker fills these in.
+        "CgroupnsMode": "host", "IpcMode": "private", "MaskedPaths": ["/proc/kcore"], "ReadonlyPaths": ["/proc/sys"],
+    });
+    let web = container("web", json!({"HostConfig": host_config}));
+    let (file, remarks) = adopt(vec![host(1, json!({"Containers": [web]}))], "web", None);
+    let file = file.replace('"', "");
+    for want in [
+        "pid: host",
+        "cpu_shares: 512",
+        "cpuset: 0",
+        "runtime: runsc",
+        "umask: 0027",
+        "device_cgroup_rules: - c 1:3 r",
+        "device_read_bps: - path: /dev/sda rate: 1000",
+        "security_opt: - apparmor=own",
+        "tmpfs: - /run:size=1m,exec",
+    ] {
+        assert!(file.contains(want), "{want}: {file}");
+    }
+    assert!(!file.contains("cgroup:") && !file.contains("ipc") && !file.contains("systempaths"), "{file}");
+    assert!(!remarks.contains("loses"), "{remarks}");
+}
+
+#[test]
 fn what_would_lose_data_blocks_the_adoption() {
     let mounts = json!([{"Type": "volume", "Name": "data", "Source": "/d/data", "Destination": "/data", "RW": true}]);
     let volumes = json!([{"Name": "data", "Driver": "local", "Mountpoint": "/d/data"}]);

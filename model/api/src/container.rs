@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Deserializer, Serialize};
 use skep_model::Timestamp;
+use skep_model::container::options::{
+    BlockIoLimit, BlockIoLimitKind, CgroupLimits, ContainerOptions, NamespaceMode, SharedMemoryMode,
+};
 use skep_model::container::{HealthConfig, Mount, Ulimit};
 
 pub use crate::image::GraphDriver;
@@ -172,6 +175,9 @@ pub struct HostConfig {
     /// The paths that are read-only in the container. `None` selects Docker's defaults.
     pub readonly_paths: Option<Vec<String>>,
     pub init: Option<bool>,
+    /// The file mode creation mask of the container's processes. Default: 022.
+    #[serde(skip_serializing_if = "is_default")]
+    pub umask: Option<u32>,
     pub devices: Vec<DeviceMapping>,
     #[serde(serialize_with = "null_if_empty")]
     pub device_cgroup_rules: Vec<String>,
@@ -208,6 +214,115 @@ pub struct HostConfig {
     pub blkio_device_read_iops: Option<Vec<ThrottleDevice>>,
     #[serde(rename = "BlkioDeviceWriteIOps")]
     pub blkio_device_write_iops: Option<Vec<ThrottleDevice>>,
+}
+
+impl HostConfig {
+    /// Returns the options that containers and tasks have in common, without validating them. A shared namespace has
+    /// the other container's name as the client has written it.
+    #[must_use]
+    pub fn options(&self, config: &ContainerConfig) -> ContainerOptions {
+        let namespace = |text: &str| match text.strip_prefix("container:") {
+            Some(name) => NamespaceMode::Container(name.to_owned()),
+            None if text == "host" => NamespaceMode::Host,
+            None => NamespaceMode::Private,
+        };
+        let security_options = self.security_opt.iter().filter_map(|option| option.split_once(['=', ':']));
+        let apparmor = security_options.rev().find(|&(key, _)| key == "apparmor");
+        ContainerOptions {
+            domainname: config.domainname.clone(),
+            umask: self.umask,
+            pid_mode: namespace(&self.pid_mode),
+            ipc_mode: namespace(&self.ipc_mode),
+            shared_memory: match self.ipc_mode.as_str() {
+                "shareable" => SharedMemoryMode::Shareable,
+                "none" => SharedMemoryMode::None,
+                _ => SharedMemoryMode::Private,
+            },
+            uts_mode: namespace(&self.uts_mode),
+            cgroup_mode: namespace(&self.cgroupns_mode),
+            cgroup_parent: self.cgroup_parent.clone(),
+            host_users: self.userns_mode == "host",
+            device_rules: self.device_cgroup_rules.clone(),
+            annotations: self.annotations.clone(),
+            apparmor: apparmor.map(|(_, profile)| profile.to_owned()).unwrap_or_default(),
+            masked_paths: self.masked_paths.clone(),
+            read_only_paths: self.readonly_paths.clone(),
+        }
+    }
+
+    /// Sets the fields that [`options`](Self::options) reads, for a container that no client has requested.
+    pub fn set_options(&mut self, options: &ContainerOptions) {
+        let ContainerOptions {
+            umask,
+            pid_mode,
+            ipc_mode,
+            shared_memory,
+            uts_mode,
+            cgroup_mode,
+            cgroup_parent,
+            host_users,
+            device_rules,
+            annotations,
+            apparmor,
+            masked_paths,
+            read_only_paths,
+            // This belongs to `ContainerConfig`.
+            domainname: _,
+        } = options.clone();
+        let namespace = |mode: NamespaceMode| match mode {
+            NamespaceMode::Private => String::new(),
+            NamespaceMode::Host => "host".to_owned(),
+            NamespaceMode::Container(id) => format!("container:{id}"),
+        };
+        self.umask = umask;
+        self.pid_mode = namespace(pid_mode);
+        self.ipc_mode = match shared_memory {
+            SharedMemoryMode::Private => namespace(ipc_mode),
+            SharedMemoryMode::Shareable => "shareable".to_owned(),
+            SharedMemoryMode::None => "none".to_owned(),
+        };
+        self.uts_mode = namespace(uts_mode);
+        self.cgroupns_mode = namespace(cgroup_mode);
+        self.cgroup_parent = cgroup_parent;
+        self.userns_mode = if host_users { "host".to_owned() } else { String::new() };
+        self.device_cgroup_rules = device_rules;
+        self.annotations = annotations;
+        if !apparmor.is_empty() {
+            self.security_opt.push(format!("apparmor={apparmor}"));
+        }
+        self.masked_paths = masked_paths;
+        self.readonly_paths = read_only_paths;
+    }
+
+    /// Returns the limits that containers and tasks have in common, without validating them. The block devices have no
+    /// numbers yet.
+    #[must_use]
+    pub fn cgroup_limits(&self) -> CgroupLimits {
+        let mut block = Vec::new();
+        for device in self.blkio_weight_device.iter().flatten() {
+            block.push(BlockIoLimit::new(BlockIoLimitKind::Weight, device.path.clone(), device.weight.into()));
+        }
+        for (kind, devices) in [
+            (BlockIoLimitKind::ReadBytes, &self.blkio_device_read_bps),
+            (BlockIoLimitKind::WriteBytes, &self.blkio_device_write_bps),
+            (BlockIoLimitKind::ReadOperations, &self.blkio_device_read_iops),
+            (BlockIoLimitKind::WriteOperations, &self.blkio_device_write_iops),
+        ] {
+            block.extend(
+                devices.iter().flatten().map(|device| BlockIoLimit::new(kind, device.path.clone(), device.rate)),
+            );
+        }
+        CgroupLimits {
+            cpu_shares: self.cpu_shares.unsigned_abs(),
+            cpu_period_micros: self.cpu_period.unsigned_abs(),
+            cpu_quota_micros: self.cpu_quota,
+            cpuset_cpus: self.cpuset_cpus.clone(),
+            cpuset_mems: self.cpuset_mems.clone(),
+            blkio_weight: self.blkio_weight,
+            block,
+            oom_kill_disable: self.oom_kill_disable,
+        }
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

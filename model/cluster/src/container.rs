@@ -1,5 +1,8 @@
 //! The container settings of a service, `ContainerSpec` in the Engine API.
 
+mod extra;
+pub mod options;
+
 use std::collections::BTreeMap;
 
 use base64::Engine as _;
@@ -8,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
 pub use skep_image_spec::HealthConfig;
 
+pub use self::extra::{ExtraSettings, LifecycleHook};
 use crate::SecretBytes;
 use crate::id::{ConfigId, SecretId};
 use crate::units::{ByteSize, Nanos, is_zero};
@@ -84,6 +88,10 @@ pub struct ContainerSpec {
     /// Devices of the node that the containers can use. Not part of Docker's API for services.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub devices: Vec<DeviceMapping>,
+    /// The settings that only `skep up` applies. Not part of Docker's API for services.
+    #[added]
+    #[serde(skip_serializing_if = "is_zero")]
+    pub extra: Box<ExtraSettings>,
 }
 
 impl ContainerSpec {
@@ -254,6 +262,12 @@ impl Mount {
             )),
             Some(_) | None => Ok(()),
         }
+    }
+
+    /// Returns whether this is a bind mount with an explicit propagation, which a volume cannot replace.
+    #[must_use]
+    pub fn has_propagation(&self) -> bool {
+        self.bind_options.as_ref().is_some_and(|options| !options.propagation.is_empty())
     }
 
     /// Returns the name of the mount's volume if its data exists on one node only.

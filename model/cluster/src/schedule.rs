@@ -7,7 +7,7 @@ use skep_encoding::Extensible;
 
 use crate::Timestamp;
 use crate::spec_error::ServiceSpecError;
-use crate::units::Nanos;
+use crate::units::{Nanos, is_zero};
 
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
 const CRON_LEN_MAX: usize = 256;
@@ -16,7 +16,8 @@ const CRON_LEN_MAX: usize = 256;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Schedule {
-    /// A cron expression such as `0 3 * * *`. With six fields, the first one is the second.
+    /// A cron expression such as `0 3 * * *`. With six fields, the first one is the second. Empty with
+    /// [`Triggers::UsersOnly`].
     pub cron: String,
     /// The name of a time zone, such as `Europe/Berlin`. Empty for UTC.
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -28,9 +29,37 @@ pub struct Schedule {
     /// task. Default: no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timeout: Option<Nanos>,
+    #[added]
+    #[serde(skip_serializing_if = "is_zero")]
+    pub triggers: Triggers,
+    /// Whether a run that is due before the previous one has ended is left out, instead of starting afterwards.
+    #[added]
+    #[serde(skip_serializing_if = "is_zero")]
+    pub skips_while_busy: bool,
+    /// Whether the runs that an outage has missed are left out, instead of being replaced by one run.
+    #[added]
+    #[serde(skip_serializing_if = "is_zero")]
+    pub skips_missed: bool,
+}
+
+/// The events that start a run of a job.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Triggers {
+    /// The times of the cron expression, and the commands of users.
+    #[default]
+    TimesAndUsers,
+    TimesOnly,
+    UsersOnly,
 }
 
 impl Schedule {
+    /// Returns whether the schedule has a rule that only the section `jobs` of a Compose file can set.
+    #[must_use]
+    pub fn has_compose_rules(&self) -> bool {
+        self.triggers != Triggers::TimesAndUsers || self.skips_while_busy || self.skips_missed
+    }
+
     /// Returns the first scheduled time that is later than `time`.
     pub fn next_after(&self, time: Timestamp) -> Result<Timestamp, ServiceSpecError> {
         let invalid = |reason: &dyn std::fmt::Display| {

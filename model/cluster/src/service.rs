@@ -486,6 +486,7 @@ impl ServiceSpec {
         check_files(container)?;
         check_mounts(container)?;
         check_devices(container)?;
+        self.validate_extra_settings().map_err(ServiceSpecError::Invalid)?;
         self.validate_addresses()?;
         self.validate_providers()?;
         self.validate_routes()?;
@@ -833,6 +834,19 @@ mod tests {
         check(&device(r#""PathOnHost":"nvidia.com/gpu=all""#), "ok");
         check(&device(r#""PathOnHost":"kvm""#), "absolute path");
         check(&device(r#""PathOnHost":"/dev/kvm","CgroupPermissions":"all""#), "combination of r, w and m");
+        let extra = |settings: &str| {
+            let container = format!(r#"{{"Image":"a","Extra":{{{settings}}}}}"#);
+            let resources = r#"{"Limits":{"NanoCPUs":1000000000}}"#;
+            format!(r#"{{"Name":"w","TaskTemplate":{{"ContainerSpec":{container},"Resources":{resources}}}}}"#)
+        };
+        check(&extra(r#""Limits":{"cpu_shares":512,"cpuset_cpus":"0-2,4"}"#), "ok");
+        check(&extra(r#""Limits":{"cpu_shares":1}"#), "invalid cpu_shares 1");
+        check(&extra(r#""Limits":{"cpuset_cpus":"2-1"}"#), "invalid cpuset");
+        check(&extra(r#""Limits":{"cpu_quota_micros":5000}"#), "cpus cannot be combined");
+        check(&extra(r#""Options":{"umask":512}"#), "invalid umask 1000");
+        check(&extra(r#""Options":{"device_rules":["c 1 r"]}"#), "invalid device cgroup rule");
+        check(&extra(r#""Options":{"pid_mode":{"Container":"db"}}"#), "must run on its node");
+        check(&extra(r#""PreStop":[{}]"#), "needs a command");
         let grace = r#"{"Name":"w","TaskTemplate":{"ContainerSpec":{"Image":"a","StopGracePeriod":-1}}}"#;
         check(grace, "not be negative");
         check(

@@ -54,6 +54,17 @@ const CLUSTER_REFUSALS: &str = "
 | `volumes` | a bind-mounted file of the project is missing; Compose would create a directory |
 | `volumes` | the source of a bind mount in the long syntax is missing |
 | `x-routes` | another service has the same host and path, or publishes port 80 or 443 |
+
+## Refusals by a node
+
+A task does not start without one of its restrictions. The release fails, and names the reason.
+
+| key | refused if |
+| --- | --- |
+| `blkio_config` | the node has no such block device |
+| `cpuset` | the node has no such CPU |
+| `runtime` | the node's daemon has no runtime of this name |
+| `security_opt` | the node lacks the AppArmor profile, or would have to set an SELinux label |
 ";
 
 #[derive(Default)]

@@ -4,23 +4,25 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use serde_json::Value;
+use skep_model::container::options::{ContainerOptions, NamespaceMode, SharedMemoryMode};
 use skep_model::container::{
     AppArmorMode, AppArmorOptions, ContainerSpec, DeviceMapping, DnsConfig, HealthConfig, Mount, MountKind, Privileges,
     SeccompMode, SeccompOptions, SelinuxContext, TmpfsOptions, Ulimit,
 };
 
 use crate::document::{YamlField, YamlMapReader, YamlValue};
-use crate::environment;
+use crate::extra_settings::NOT_IN_STACKS;
 use crate::scheduling::{gpus, reserved_devices};
 use crate::scope::ComposeContext;
-use crate::values::command_words;
+use crate::words::command;
+use crate::{environment, extra_settings};
 
 /// Permissions of a directory in which all users can create files, but only delete their own.
 const SHARED_DIR_MODE: u32 = 0o1777;
 
 /// Converts the container settings of a Compose service, except for `image` and `volumes`.
 pub(crate) fn read(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> anyhow::Result<ContainerSpec> {
+    let mut extra = Box::new(extra_settings::read(scope, keys)?);
     let mut container = ContainerSpec {
         hostname: keys.text("hostname")?.unwrap_or_default(),
         user: keys.text("user")?.unwrap_or_default(),
@@ -50,7 +52,8 @@ pub(crate) fn read(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> 
             .map(|(name, ip)| format!("{ip} {name}"))
             .collect(),
         ulimits: keys.take("ulimits").map_or(Ok(Vec::new()), |field| ulimits(&field))?,
-        privileges: keys.take("security_opt").map(|field| privileges(scope, &field)).transpose()?,
+        privileges: keys.take("security_opt").map(|field| privileges(scope, &field, &mut extra.options)).transpose()?,
+        extra,
         ..ContainerSpec::default()
     };
     let dns = DnsConfig {
@@ -71,28 +74,15 @@ pub(crate) fn read(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> 
             container.devices.extend(gpus(&field, "", &field.text()?, &[])?);
         }
     }
-    if let Some(size_bytes) = keys.bytes("shm_size")?.filter(|size| !size.is_zero()) {
+    let ContainerOptions { ipc_mode, shared_memory, .. } = &container.extra.options;
+    let has_own_shm = *ipc_mode == NamespaceMode::Private && *shared_memory != SharedMemoryMode::None;
+    if let Some(size_bytes) = keys.bytes("shm_size")?.filter(|size| !size.is_zero() && has_own_shm) {
         let options = TmpfsOptions { size_bytes, mode: Some(SHARED_DIR_MODE) };
         let target = "/dev/shm".to_owned();
         let tmpfs_options = Some(options);
         container.mounts.push(Mount { kind: MountKind::Tmpfs, target, tmpfs_options, ..Mount::default() });
     }
     Ok(container)
-}
-
-/// Parses a command line: a list, or a string that is split as in a shell.
-fn command(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Result<Vec<String>> {
-    match &field.node.kind {
-        YamlValue::Scalar(_) => {
-            let text = field.text()?;
-            let (words, rest) = field.with_location(command_words(&text))?;
-            if !rest.is_empty() {
-                scope.warn(field, "ends at the first shell operator, as in docker compose: use sh -c");
-            }
-            Ok(words)
-        }
-        YamlValue::List(_) | YamlValue::Map(_) => field.texts(),
-    }
 }
 
 /// Reads `entrypoint`. An empty one becomes `[""]`, which removes the image's entrypoint.
@@ -271,15 +261,6 @@ fn health(field: &YamlField<'_>) -> anyhow::Result<HealthConfig> {
     Ok(check)
 }
 
-/// Parses file permissions: a number, or a string with octal digits.
-pub(crate) fn mode(field: &YamlField<'_>) -> anyhow::Result<u32> {
-    match &field.node.kind {
-        YamlValue::Scalar(Value::String(text)) => u32::from_str_radix(text.trim_start_matches("0o"), 8)
-            .map_err(|_| field.error_here(format_args!("invalid mode {text:?}: use octal digits such as 0440"))),
-        _ => field.number(),
-    }
-}
-
 /// Parses a device: `PATH[:TARGET[:ACCESS]]` or a CDI name.
 fn device(field: &YamlField<'_>) -> anyhow::Result<DeviceMapping> {
     if field.node.map().is_some() {
@@ -301,8 +282,13 @@ fn device(field: &YamlField<'_>) -> anyhow::Result<DeviceMapping> {
     Ok(DeviceMapping { path_on_host, path_in_container, cgroup_permissions })
 }
 
-/// Reads `security_opt`.
-fn privileges(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Result<Privileges> {
+/// Reads `security_opt`. Those that Swarm's services lack go into `options`.
+fn privileges(
+    scope: &ComposeContext<'_>,
+    field: &YamlField<'_>,
+    options: &mut ContainerOptions,
+) -> anyhow::Result<Privileges> {
+    let is_stack = !scope.settings.follows_compose();
     let mut privileges = Privileges::default();
     for field in field.items()? {
         let text = field.text()?;
@@ -320,12 +306,18 @@ fn privileges(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Resu
             ("apparmor", "unconfined") => {
                 privileges.apparmor = Some(AppArmorOptions { mode: AppArmorMode::Disabled });
             }
-            ("apparmor", _) => {
-                scope.warn(&field, "has no effect: tasks use the default AppArmor profile, or unconfined");
+            ("apparmor" | "systempaths", _) if is_stack => scope.warn(&field, NOT_IN_STACKS),
+            ("apparmor", profile) => profile.clone_into(&mut options.apparmor),
+            ("systempaths", "unconfined") => {
+                options.masked_paths = Some(Vec::new());
+                options.read_only_paths = Some(Vec::new());
             }
-            ("systempaths" | "writable-cgroups", _) => scope.warn(&field, "has no effect: use privileged"),
+            ("writable-cgroups", _) => scope.warn(&field, "has no effect: use privileged"),
             ("label", label) if label.starts_with("filetype:") => {
-                scope.warn(&field, "has no effect: tasks have no SELinux file type")
+                if !is_stack {
+                    return Err(field.error_here("not supported: containers have no SELinux file type"));
+                }
+                scope.warn(&field, "has no effect: tasks have no SELinux file type");
             }
             ("label", label) => {
                 let context = privileges.selinux.get_or_insert_with(SelinuxContext::default);

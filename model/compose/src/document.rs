@@ -537,5 +537,5 @@ pub(crate) fn interpolate(
 /// Returns whether a setting may be one in which the cluster opens sealed values.
 fn may_be_sealed(path: &str) -> bool {
     let is_opened = |key: &str| ["environment", "command", "entrypoint", "healthcheck"].contains(&key);
-    !path.starts_with("services.") || path.split(['.', '[']).any(is_opened)
+    !(path.starts_with("services.") || path.starts_with("jobs.")) || path.split(['.', '[']).any(is_opened)
 }

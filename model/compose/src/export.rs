@@ -2,7 +2,6 @@
 
 mod container;
 mod deploy;
-mod entry;
 mod extensions;
 #[cfg(test)]
 mod tests;
@@ -16,13 +15,15 @@ use skep_model::ServiceSpec;
 use skep_model::TaskSpec;
 use skep_model::anonymous_volumes::SERVICE_LABEL;
 use skep_model::container::{FileTarget, Mount, MountKind};
+use skep_model::schedule::Schedule;
 use skep_model::service::Dependency;
 use skep_model::service::DependencyCondition;
 use skep_model::task::ADDRESS_OPTION;
 
-pub use self::entry::is_generated_label;
-use self::entry::{Entry, own_labels};
+pub use crate::entry::is_generated_label;
+use crate::entry::{self, Entry, own_labels};
 use crate::scope::DEFAULT_NETWORK;
+use crate::service::IMAGE_LABEL;
 
 /// The content of a Compose file.
 #[derive(Clone, Debug, Default)]
@@ -50,15 +51,21 @@ impl Export {
     pub fn to_yaml(&self) -> anyhow::Result<String> {
         let mut writer = Writer { export: self, sections: BTreeMap::new() };
         let mut services = Vec::new();
+        let mut jobs = Vec::new();
         for spec in &self.services {
             let mut one = Entry::default();
             one.insert(&self.key(&spec.name), writer.service(spec));
             let text = one.to_yaml()?;
-            services.push(text.lines().map(|line| format!("  {line}\n")).collect::<String>());
+            let is_job = spec.schedule.as_ref().is_some_and(Schedule::has_compose_rules);
+            let section = if is_job { &mut jobs } else { &mut services };
+            section.push(text.lines().map(|line| format!("  {line}\n")).collect::<String>());
         }
 
         let mut parts =
             vec![Entry::default().with("name", &*self.name).to_yaml()?, format!("services:\n{}", services.join("\n"))];
+        if !jobs.is_empty() {
+            parts.push(format!("jobs:\n{}", jobs.join("\n")));
+        }
         for section in ["networks", "volumes", "secrets", "configs"] {
             let mut entries = Entry::default();
             for (key, entry) in writer.sections.remove(section).unwrap_or_default().into_values() {
@@ -173,13 +180,18 @@ impl Writer<'_> {
         entry.set("ports", deploy::ports(spec));
         entry.set("x-routes", self.routes(spec));
         let mut mounts = Vec::new();
+        let mut tmpfs = Vec::new();
         for mount in &container.mounts {
-            match &mount.tmpfs_options {
-                Some(options) if mount.target == "/dev/shm" => entry.set("shm_size", entry::size(options.size_bytes)),
+            match (&mount.tmpfs_options, container.extra.tmpfs_options.get(&mount.target)) {
+                (_, Some(further)) if mount.kind == MountKind::Tmpfs => tmpfs.push(short_tmpfs(mount, further)),
+                (Some(options), _) if mount.target == "/dev/shm" => {
+                    entry.set("shm_size", entry::size(options.size_bytes))
+                }
                 _ => mounts.push(self.mount(spec, mount)),
             }
         }
         entry.set("volumes", mounts);
+        entry.set("tmpfs", tmpfs);
 
         let secrets = container.secrets.iter().map(|used| file_reference(self.secret(&used.secret_name), &used.file));
         entry.set("secrets", secrets.collect::<Vec<_>>());
@@ -189,6 +201,7 @@ impl Writer<'_> {
         self.add_networks(&mut entry, spec);
         entry.set("depends_on", self.dependencies(depends_on));
         container::add_other_keys(&mut entry, container);
+        crate::extra_settings::write(&mut entry, &container.extra, |name| self.export.key(name));
         container::add_swap(&mut entry, resources);
         let logging = log_driver.clone().unwrap_or_default();
         entry
@@ -265,10 +278,14 @@ impl Writer<'_> {
             );
             let aliases = used.aliases.iter().filter(|alias| **alias != own_key && **alias != task.container.hostname);
             let mut options = used.driver_opts.clone();
-            let entry = Entry::default()
+            let mut entry = Entry::default()
                 .with("aliases", aliases.cloned().collect::<Vec<_>>())
                 .with("ipv4_address", options.remove(ADDRESS_OPTION))
                 .with("driver_opts", Entry::of(&options));
+            // Only a service from a Compose file has had the choice.
+            if spec.labels.contains_key(IMAGE_LABEL) && !used.aliases.contains(&own_key) {
+                entry.insert("use_service_name_alias", false);
+            }
             attachments.push((key, entry));
         }
         if attachments.iter().any(|(_, entry)| !entry.is_empty()) {
@@ -324,6 +341,10 @@ impl Writer<'_> {
         options.set("subpath", volume.subpath);
         options.set("subpath", image_options.as_ref().map(|image| &*image.subpath));
         options.set("propagation", bind_options.as_ref().map(|it| &*it.propagation).filter(|it| *it != "rprivate"));
+        if let Some(bind) = &bind_options {
+            options.set("recursive", bind.read_only_non_recursive.then_some("writable"));
+            options.set("recursive", bind.non_recursive.then_some("disabled"));
+        }
         if let Some(tmpfs) = &tmpfs_options {
             options.set("size", entry::size(tmpfs.size_bytes));
             options.set("mode", tmpfs.mode.map(|mode| format!("0{mode:o}")));
@@ -336,6 +357,17 @@ impl Writer<'_> {
         let entry = Entry::default().with("type", kind).with("source", source).with("target", &*target);
         entry.with("read_only", read_only).with(kind, options).into()
     }
+}
+
+/// Returns an entry of `tmpfs`, which is the only key that takes `further` options such as `exec`.
+fn short_tmpfs(mount: &Mount, further: &[String]) -> String {
+    let tmpfs = mount.tmpfs_options.clone().unwrap_or_default();
+    let mut options = Vec::new();
+    options.extend(mount.read_only.then(|| "ro".to_owned()));
+    options.extend(entry::size(tmpfs.size_bytes).map(|size| format!("size={size}")));
+    options.extend(tmpfs.mode.map(|mode| format!("mode={mode:o}")));
+    options.extend_from_slice(further);
+    format!("{}:{}", mount.target, options.join(","))
 }
 
 fn network_settings(network: &NetworkCreate) -> Entry {

@@ -108,7 +108,7 @@ pub(crate) fn check_project(project: &YamlField<'_>) -> anyhow::Result<Vec<Strin
     let mut findings = Findings::default();
     for (section, objects) in project.entries().unwrap_or_default() {
         let place = match section {
-            "services" => Place::Service,
+            "services" | "jobs" => Place::Service,
             "volumes" => Place::Volume,
             "networks" | "secrets" | "configs" => Place::Settings,
             "x-environments" => continue,

@@ -21,6 +21,8 @@ const FILE_NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.ym
 /// The default names of the file that overrides it, in order of preference.
 const OVERRIDE_NAMES: [&str; 4] =
     ["compose.override.yml", "compose.override.yaml", "docker-compose.override.yml", "docker-compose.override.yaml"];
+/// The top-level sections whose entries have the keys of a service. They share one set of names.
+const WORKLOAD_SECTIONS: [&str; 2] = ["services", "jobs"];
 /// The variable that contains the name of the project.
 const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
 
@@ -54,11 +56,13 @@ impl MergedComposeFiles {
     /// Adds the profiles of the named services to `profiles`, unless these services are already
     /// enabled. Naming a service on the command line has this effect in Compose.
     pub fn enable_services(&self, names: &[String], profiles: &mut Vec<String>) -> anyhow::Result<()> {
-        let Some(services) = (YamlField { path: String::new(), node: &self.content }).keys()?.take("services") else {
-            return Ok(());
-        };
+        let mut keys = (YamlField { path: String::new(), node: &self.content }).keys()?;
+        let mut services = Vec::new();
+        for section in WORKLOAD_SECTIONS.into_iter().filter_map(|section| keys.take(section)) {
+            services.extend(section.entries()?);
+        }
         let given = profiles.clone();
-        for (_, service) in services.entries()?.into_iter().filter(|(key, _)| names.iter().any(|name| name == key)) {
+        for (_, service) in services.into_iter().filter(|(key, _)| names.iter().any(|name| name == key)) {
             let own = service.keys()?.texts("profiles")?;
             if !own.iter().any(|profile| given.contains(profile)) {
                 profiles.extend(own);
@@ -248,6 +252,12 @@ fn files_in(reader: &dyn FileReader, dir: &Path) -> Option<Vec<PathBuf>> {
     Some(std::iter::once(find(FILE_NAMES)?).chain(find(OVERRIDE_NAMES)).collect())
 }
 
+/// Returns the services and jobs of a file, by their names.
+fn workloads_of(file: &YamlNode) -> BTreeMap<String, YamlNode> {
+    let sections = WORKLOAD_SECTIONS.into_iter().filter_map(|section| file.map()?.get(section)?.map());
+    sections.flat_map(BTreeMap::clone).collect()
+}
+
 struct ComposeReader<'a> {
     host: &'a ComposeHost,
     variant: &'a Variant,
@@ -269,12 +279,13 @@ impl ComposeReader<'_> {
         for path in paths {
             for file in self.parse(path, dir)? {
                 let mut file = self.include(file, path)?;
-                if let Some(services) =
-                    file.map_mut().and_then(|map| map.get_mut("services")).and_then(YamlNode::map_mut)
-                {
-                    let written = services.clone();
-                    for (name, service) in services {
-                        *service = self.extended(&written, name, &mut Vec::new())?;
+                let written = workloads_of(&file);
+                for section in WORKLOAD_SECTIONS {
+                    let entries = file.map_mut().and_then(|map| map.get_mut(section)).and_then(YamlNode::map_mut);
+                    for (name, entry) in entries.into_iter().flatten() {
+                        if entry.map().is_some_and(|keys| keys.contains_key("extends")) {
+                            *entry = self.extended(&written, name, &mut Vec::new())?;
+                        }
                     }
                 }
                 let mut all = match merged {
@@ -337,8 +348,8 @@ impl ComposeReader<'_> {
             Some(path) => Some(self.parse(path, path.parent().unwrap_or_else(|| Path::new("/")))?),
             None => None,
         };
-        let others = other.as_ref().map(|documents| documents.first()?.map()?.get("services")?.map());
-        let others = others.unwrap_or(Some(services));
+        let others = other.as_ref().map(|documents| documents.first().map(workloads_of));
+        let others = others.as_ref().map_or(Some(services), Option::as_ref);
         let found = others.filter(|services| services.contains_key(&base));
         let found = found.ok_or_else(|| field.error_here(format_args!("there is no service {base:?} to extend")))?;
         if chain.contains(&(found[&base].file().to_owned(), base.clone())) {

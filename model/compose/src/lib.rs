@@ -28,12 +28,14 @@ pub mod project;
 pub mod scope;
 mod start_order;
 mod volume_policies;
+mod workloads;
 
 // The keys of a service.
 mod autoscale;
 pub mod builds;
 mod container;
 mod dependencies;
+mod extra_settings;
 mod mounts;
 mod networks;
 mod ports;
@@ -43,11 +45,13 @@ mod schedule;
 mod scheduling;
 pub mod service;
 mod sharing;
+mod words;
 
 // Fitting the project to a cluster.
 pub mod small_files;
 
 // The other direction.
+mod entry;
 pub mod export;
 pub mod schema;
 

@@ -14,9 +14,12 @@ use crate::document::{YamlMergeMode, YamlNode, YamlValue, clean};
 /// also apply to earlier files: call [`settle`] after the last merge.
 pub(crate) fn merge(path: &[&str], base: YamlNode, over: YamlNode) -> YamlNode {
     let (base, over) = match path {
+        // Jobs have the keys of services.
+        ["jobs", name] => return merge(&["services", name], base, over),
         _ if over.merging != YamlMergeMode::Merge => return over,
         ["services", _, "command" | "entrypoint"]
         | ["services", _, "healthcheck", "test"]
+        | ["services", _, "triggers", "schedule"]
         | ["services", _, "environment" | "labels" | "ulimits", _]
         | ["services", _, "build", "args", _] => return over,
         _ if over.is_null() => return base,
@@ -96,7 +99,7 @@ pub(crate) fn settle(path: &[&str], node: &mut YamlNode) {
 
 /// Returns the key by which a list entry replaces an earlier one, if the list has such keys.
 fn identity(path: &[&str], node: &YamlNode) -> Option<String> {
-    let ["services", _, key] = path else { return None };
+    let ["services" | "jobs", _, key] = path else { return None };
     let text = as_text(node);
     // The colon in a Windows path such as `C:\data` does not end the source.
     let drives = usize::from(text.get(1..3) == Some(":\\"));

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use skep_model::container::{BindOptions, ImageOptions, Mount, MountKind, TmpfsOptions, VolumeOptions};
 use skep_model::project::is_system_path;
 
-use crate::container::mode;
 use crate::document::{YamlField, YamlMapReader, clean};
 use crate::host::FileReader;
 use crate::scope::{ComposeContext, DeclaredVolume};
+use crate::words::mode;
 
 /// A bind mount whose source may exist only on the client's host.
 #[derive(Clone, Debug)]
@@ -48,9 +48,11 @@ impl LocalBindMount {
     }
 }
 
+/// Reads `volumes` and `tmpfs`. The options of a tmpfs that Swarm's mounts lack go into `extra`.
 pub(crate) fn read(
     scope: &ComposeContext<'_>,
     keys: &mut YamlMapReader<'_>,
+    extra: &mut skep_model::container::ExtraSettings,
 ) -> anyhow::Result<(Vec<LocalBindMount>, Vec<Mount>)> {
     let mut files = Vec::new();
     let mut mounts = Vec::new();
@@ -80,13 +82,20 @@ pub(crate) fn read(
         for option in options.split(',') {
             let values = mount.tmpfs_options.get_or_insert_with(TmpfsOptions::default);
             match option.split_once('=') {
-                Some(("size", size)) if !size.ends_with('%') => {
+                _ if crate::values::is_further_tmpfs_option(option) => {
+                    if scope.settings.follows_compose() {
+                        extra.tmpfs_options.entry(target.to_owned()).or_default().push(option.to_owned());
+                    } else {
+                        scope.warn(&field, format_args!("option {option} has no effect: use size, mode or ro"));
+                    }
+                }
+                Some(("size", size)) => {
                     values.size_bytes.0 = field.with_location(crate::values::size(size))?;
                 }
                 Some(("mode", mode)) => values.mode = u32::from_str_radix(mode, 8).ok(),
                 None if option == "ro" => mount.read_only = true,
-                None if ["", "rw", "noexec", "nosuid", "nodev"].contains(&option) => {}
-                _ => scope.warn(&field, format_args!("option {option} has no effect: use size, mode or ro")),
+                // The remaining options are defaults.
+                Some(_) | None => {}
             }
         }
         // Docker takes the mode of the directory in the image. For /tmp, that is 1777, too.
@@ -224,14 +233,22 @@ fn long_form(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Resul
         let mut keys = field.keys()?;
         match name {
             "bind" => {
-                mount.bind_options = Some(BindOptions {
+                let options = mount.bind_options.insert(BindOptions {
                     propagation: keys.text("propagation")?.unwrap_or_default(),
                     create_mountpoint: keys.take("create_host_path").map_or(Ok(true), |field| field.flag())?,
                     ..BindOptions::default()
                 });
                 keys.ignore("selinux");
                 if let Some(field) = keys.take("recursive") {
-                    scope.warn(&field, "has no effect: mounts below the source are always included");
+                    match field.text()?.as_str() {
+                        _ if !scope.settings.follows_compose() => {
+                            scope.warn(&field, crate::extra_settings::NOT_IN_STACKS)
+                        }
+                        "disabled" => options.non_recursive = true,
+                        "writable" => options.read_only_non_recursive = true,
+                        "enabled" | "readonly" => {}
+                        _ => return Err(field.error_here("must be enabled, disabled, writable or readonly")),
+                    }
                 }
             }
             "volume" => {

@@ -84,17 +84,26 @@ pub(crate) fn attachments(
     let mut all = all.collect::<anyhow::Result<Vec<_>>>()?;
     if all.is_empty() {
         let target = scope.networks[DEFAULT_NETWORK].clone();
-        all.push(NetworkAttachmentConfig { target, ..NetworkAttachmentConfig::default() });
+        all.push((NetworkAttachmentConfig { target, ..NetworkAttachmentConfig::default() }, true));
     }
-    for network in &mut all {
+    let add_names = |(mut network, uses_service_name): (NetworkAttachmentConfig, bool)| {
         network.aliases.extend(names.iter().cloned());
-        network.aliases.push(service.to_owned());
-    }
+        if uses_service_name {
+            network.aliases.push(service.to_owned());
+        }
+        network
+    };
+    let mut all: Vec<_> = all.into_iter().map(add_names).collect();
     all.sort_by(|a, b| a.target.cmp(&b.target));
     Ok(all)
 }
 
-fn attachment(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>) -> anyhow::Result<NetworkAttachmentConfig> {
+/// Converts an entry of `networks`. Also returns the value of its key `use_service_name_alias`.
+fn attachment(
+    scope: &ComposeContext<'_>,
+    key: &str,
+    field: &YamlField<'_>,
+) -> anyhow::Result<(NetworkAttachmentConfig, bool)> {
     let target = match scope.networks.get(key) {
         Some(name) => name,
         None if PREDEFINED_NETWORKS.contains(&key) => key,
@@ -104,9 +113,11 @@ fn attachment(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>) -> a
     };
     let mut aliases = Vec::new();
     let mut driver_opts = BTreeMap::new();
+    let mut uses_service_name = true;
     if field.node.map().is_some() {
         let mut keys = field.keys()?;
         aliases = keys.texts("aliases")?;
+        uses_service_name = keys.take("use_service_name_alias").map_or(Ok(true), |field| field.flag())?;
         driver_opts = keys.labels("driver_opts")?;
         // A single replica gets this address. For several replicas, it is the service's virtual IP.
         driver_opts.extend(keys.text("ipv4_address")?.map(|address| (ADDRESS_OPTION.to_owned(), address)));
@@ -120,5 +131,5 @@ fn attachment(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>) -> a
         }
         keys.finish()?;
     }
-    Ok(NetworkAttachmentConfig { target: target.to_owned(), aliases, driver_opts })
+    Ok((NetworkAttachmentConfig { target: target.to_owned(), aliases, driver_opts }, uses_service_name))
 }

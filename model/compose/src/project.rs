@@ -28,6 +28,7 @@ use crate::scope::{ComposeContext, ComposeConversionSettings, DEFAULT_NETWORK, D
 use crate::service::{self, ComposeService};
 use crate::value_files::ValueFiles;
 use crate::variant::VariantKind;
+use crate::workloads::{self, Workload, WorkloadKind};
 use crate::{cluster_volume, dependencies, routes, start_order, volume_policies};
 
 /// The definition of a stack.
@@ -96,7 +97,8 @@ impl ComposeProject {
         project.value_files.is_main = stack == variant.original && !variant.files.ends_name(stack);
         sources.record_override_file(&project.value_files);
         project.value_files.record_env_files(&*host.files, &environment.files);
-        let services = entries(&mut keys, "services")?;
+        let workloads = workloads::list(settings, &entries(&mut keys, "services")?, &entries(&mut keys, "jobs")?)?;
+        let services = Vec::from_iter(workloads.iter().map(|workload| (workload.key.as_str(), workload.field())));
         let mut scope = ComposeContext {
             stack,
             dir,
@@ -115,6 +117,8 @@ impl ComposeProject {
             awaited_jobs: BTreeSet::new(),
             links: BTreeMap::new(),
             warnings: RefCell::new(loaded.check_extensions()?),
+            service_warnings: RefCell::default(),
+            current_service: RefCell::default(),
             remarks: RefCell::default(),
             files: RefCell::default(),
         };
@@ -151,12 +155,7 @@ impl ComposeProject {
         let is_named = scope.networks.contains_key(DEFAULT_NETWORK);
         scope.networks.entry(DEFAULT_NETWORK.to_owned()).or_insert_with(|| format!("{stack}_{DEFAULT_NETWORK}"));
         keys.finish()?;
-        scope.awaited_jobs = dependencies::awaited_jobs(&services);
-        scope.links = dependencies::links(&services)?;
-        for (key, field) in &services {
-            project.services.push(service::read(&scope, key, field)?);
-        }
-        start_order::resolve(&scope, &mut project.services, &project.disabled)?;
+        project.read_services(&mut scope, &workloads, &services)?;
         project.volumes = scope.cluster_volumes(&project.services);
         project.per_replica =
             scope.volumes.values().filter_map(|volume| Some((volume.name.clone(), volume.per_replica?))).collect();
@@ -173,10 +172,37 @@ impl ComposeProject {
         check_all(&project.networks, &networks, &scope.networks, check_network)?;
         check_all(&project.secrets, &secrets, &scope.secrets, check_secret)?;
         check_all(&project.configs, &configs, &scope.configs, check_config)?;
-        project.warnings = scope.warnings.into_inner();
+        project.warnings = scope.take_warnings();
         project.files = scope.files.into_inner();
         project.generated_secrets = scope.generated_secrets.into_inner();
         Ok(project)
+    }
+
+    /// Converts the workloads that are `enabled`, and sorts them by their dependencies.
+    fn read_services(
+        &mut self,
+        scope: &mut ComposeContext<'_>,
+        workloads: &[Workload],
+        enabled: &[(&str, YamlField<'_>)],
+    ) -> anyhow::Result<()> {
+        let mut workloads =
+            Vec::from_iter(workloads.iter().filter(|workload| !self.disabled.contains_key(&workload.key)));
+        // The steps of `pre_start` repeat the keys of their service, which is the better place for an error or a warning.
+        let is_step = |workload: &Workload| matches!(workload.kind, WorkloadKind::PreStart(_));
+        workloads.sort_by_key(|workload| is_step(workload));
+        let written = workloads.iter().filter(|workload| !is_step(workload));
+        let written = Vec::from_iter(written.map(|workload| (workload.key.as_str(), workload.field())));
+
+        scope.awaited_jobs = dependencies::awaited_jobs(enabled);
+        scope.links = dependencies::links(&written)?;
+        for workload in workloads {
+            let mut service = service::read(scope, workload)?;
+            if is_step(workload) {
+                service.remarks.clear();
+            }
+            self.services.push(service);
+        }
+        start_order::resolve(scope, &mut self.services, &self.disabled)
     }
 
     /// Keeps only the networks that services use, as in Docker. Adds the default network, unless the
@@ -246,8 +272,11 @@ impl ComposeProject {
             let is_known = self.services.iter().any(|service| service.key == *name);
             anyhow::ensure!(is_known, "no such service: {name}");
         }
-        let (retained, others) =
-            std::mem::take(&mut self.services).into_iter().partition(|own| selected.contains(&own.key));
+        let is_selected = |service: &ComposeService| match &service.kind {
+            WorkloadKind::PreStart(owner) if selected.contains(owner) => true,
+            WorkloadKind::PreStart(_) | WorkloadKind::Service | WorkloadKind::Job => selected.contains(&service.key),
+        };
+        let (retained, others) = std::mem::take(&mut self.services).into_iter().partition(is_selected);
         self.services = retained;
         self.disabled.extend(others.into_iter().map(|service: ComposeService| (service.key, Vec::new())));
         Ok(())

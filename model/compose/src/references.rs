@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use skep_model::container::FileTarget;
 
-use crate::container;
 use crate::document::YamlField;
+use crate::words;
 /// A reference to a secret or config, and the file as which containers see it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SecretOrConfigMount {
@@ -26,7 +26,7 @@ pub(crate) fn reference(
         target.name = keys.text("target")?.unwrap_or_else(|| source.clone());
         target.uid = keys.text("uid")?.unwrap_or(target.uid);
         target.gid = keys.text("gid")?.unwrap_or(target.gid);
-        target.mode = keys.take("mode").map(|field| container::mode(&field)).transpose()?.unwrap_or(target.mode);
+        target.mode = keys.take("mode").map(|field| words::mode(&field)).transpose()?.unwrap_or(target.mode);
         keys.finish()?;
         source
     } else {

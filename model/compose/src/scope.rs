@@ -76,6 +76,9 @@ pub(crate) struct ComposeContext<'a> {
     /// The aliases that `links` entries define, by the key of the linked service.
     pub(crate) links: BTreeMap<String, Vec<String>>,
     pub(crate) warnings: RefCell<Vec<String>>,
+    pub(crate) service_warnings: RefCell<Vec<ServiceWarning>>,
+    /// The key and the YAML path of the service that is being read.
+    pub(crate) current_service: RefCell<Option<(String, String)>>,
     /// The [remarks](crate::service::ComposeService::remarks) of the service that is being read.
     pub(crate) remarks: RefCell<Vec<String>>,
     pub(crate) files: RefCell<Vec<PathBuf>>,
@@ -122,6 +125,15 @@ impl ComposeContext<'_> {
         )))
     }
 
+    /// Returns the key of the service that a value such as `service:db` or `container:db` names, or `None` for other values.
+    pub(crate) fn provider_in(&self, field: &YamlField<'_>) -> anyhow::Result<Option<String>> {
+        match field.text()?.split_once(':') {
+            Some(("service", key)) => Ok(Some(key.to_owned())),
+            Some(("container", name)) => self.service_of_container(field, name).map(Some),
+            Some(_) | None => Ok(None),
+        }
+    }
+
     /// Returns the name of a service's built image if the file does not name it.
     pub(crate) fn default_image(&self, service: &str) -> String {
         format!("{}-{service}", self.stack).to_lowercase()
@@ -162,6 +174,37 @@ impl ComposeContext<'_> {
 
     /// Adds a warning, prefixed with the file name and line of `field`.
     pub(crate) fn warn(&self, field: &YamlField<'_>, reason: impl fmt::Display) {
-        self.warnings.borrow_mut().push(format!("{}: {reason}", field.location()));
+        let text = format!("{}: {reason}", field.location());
+        let Some((service, path)) = self.current_service.borrow().clone() else {
+            return self.warnings.borrow_mut().push(text);
+        };
+        let subject = format!("{}: {reason}", field.path.trim_prefix(path.as_str()));
+
+        let mut warnings = self.service_warnings.borrow_mut();
+        match warnings.iter_mut().find(|warning| warning.subject == subject) {
+            Some(warning) if warning.services.contains(&service) => {}
+            Some(warning) => warning.services.push(service),
+            None => warnings.push(ServiceWarning { subject, text, services: vec![service] }),
+        }
     }
+
+    /// Returns all warnings. One that several services have, usually through an anchor, appears once.
+    pub(crate) fn take_warnings(&self) -> Vec<String> {
+        let mut all = self.warnings.take();
+        for ServiceWarning { text, services, .. } in self.service_warnings.take() {
+            let others = services[1..].join(", ");
+            all.push(if others.is_empty() { text } else { format!("{text} (also in {others})") });
+        }
+        all
+    }
+}
+
+/// A warning about a key that one or more services have.
+pub(crate) struct ServiceWarning {
+    /// The path of the key within a service, and the reason.
+    subject: String,
+    /// The whole warning for the first service.
+    text: String,
+    /// The keys of the services.
+    services: Vec<String>,
 }

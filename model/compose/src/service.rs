@@ -19,39 +19,21 @@ use crate::mounts::LocalBindMount;
 use crate::references::{SecretOrConfigMount, reference};
 use crate::scope::{ComposeContext, DefaultRestartCondition};
 use crate::sharing::{self, VolumesFrom};
+use crate::workloads::{Workload, WorkloadKind};
 use crate::{autoscale, container, networks, ports, routes, schedule, scheduling};
 
-/// Keys that have no effect in a cluster, each with the reason.
-const UNSUPPORTED_KEYS: [(&str, &str); 30] = [
-    ("annotations", "tasks have labels, but no annotations"),
-    ("blkio_config", "the disk bandwidth of tasks cannot be limited"),
-    ("cgroup", "each task has its own cgroup namespace"),
-    ("cgroup_parent", "the daemon chooses the cgroups of tasks"),
-    ("cpu_count", "use cpus"),
-    ("cpu_percent", "use cpus"),
-    ("cpu_period", "use cpus"),
-    ("cpu_quota", "use cpus"),
+/// Keys that have no effect, each with the reason. None of them restricts a container on Linux.
+const UNSUPPORTED_KEYS: [(&str, &str); 11] = [
+    ("cpu_count", "it only applies to Windows; use cpus"),
+    ("cpu_percent", "it only applies to Windows; use cpus"),
     ("cpu_rt_period", "tasks cannot have real-time priority"),
     ("cpu_rt_runtime", "tasks cannot have real-time priority"),
-    ("cpu_shares", "use deploy.resources.reservations.cpus"),
-    ("cpuset", "tasks can use all CPUs of their node"),
-    ("cgroupns_mode", "each task has its own cgroup namespace"),
-    ("device_cgroup_rules", "use devices"),
-    ("domainname", "put the domain into hostname"),
+    ("cgroupns_mode", "use cgroup"),
     ("external_links", "use a common network"),
-    ("ipc", "each task has its own IPC namespace"),
     ("mac_address", "the cluster chooses the addresses of tasks"),
     ("models", "the cluster does not run language models"),
-    ("oom_kill_disable", "use oom_score_adj"),
-    ("pid", "each task has its own PID namespace"),
-    ("post_start", "use an entrypoint script"),
-    ("pre_stop", "let the program handle stop_signal"),
     ("pull_refresh_after", "images are only pulled during a deployment"),
-    ("runtime", "each node uses its default runtime"),
-    ("storage_opt", "the size of a task's file system cannot be limited"),
     ("use_api_socket", "mount the socket of the daemon"),
-    ("userns_mode", "the daemon chooses the user namespace of tasks"),
-    ("uts", "each task has its own host name"),
     ("credential_spec", "credential specs only exist on Windows"),
 ];
 /// Compose service keys that are skipped without a warning, because they are irrelevant in a swarm
@@ -59,13 +41,14 @@ const UNSUPPORTED_KEYS: [(&str, &str); 30] = [
 const IGNORED_KEYS: [&str; 4] = ["attach", "develop", "expose", "profiles"];
 /// Label with the image name as written in the file. The image in the service spec can also contain
 /// a digest.
-const IMAGE_LABEL: &str = "com.docker.stack.image";
+pub(crate) const IMAGE_LABEL: &str = "com.docker.stack.image";
 
 /// A service defined in a Compose file.
 #[derive(Clone, Debug)]
 pub struct ComposeService {
     /// The key of the service in the Compose file, without the prefix of the stack.
     pub key: String,
+    pub(crate) kind: WorkloadKind,
     /// The image as written in the file, or the name for the image to build.
     pub image: String,
     pub pull_policy: PullPolicy,
@@ -132,7 +115,13 @@ impl ComposeService {
     }
 }
 
-pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>) -> anyhow::Result<ComposeService> {
+pub(crate) fn read(scope: &ComposeContext<'_>, workload: &Workload) -> anyhow::Result<ComposeService> {
+    let key = workload.key.as_str();
+    let field = &workload.field();
+    // A step of `pre_start` shares the built image and the warnings of its service.
+    let owner = if let WorkloadKind::PreStart(service) = &workload.kind { service } else { key };
+    scope.current_service.replace(Some((owner.to_owned(), field.path.clone())));
+
     let mut keys = field.keys()?;
     skip_unsupported(scope, &mut keys)?;
     skip_float_sizes(scope, field, &mut keys)?;
@@ -140,7 +129,7 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
     let mut build = keys.take("build").map(|field| builds::read(scope, &field, image.is_some(), &[key])).transpose()?;
     let image = match (image, &build) {
         (Some(image), _) => scope.own_image(image),
-        (None, Some(_)) => scope.default_image(key),
+        (None, Some(_)) => scope.default_image(owner),
         (None, None) => return Err(field.error_here("image is missing: set 'image' or 'build'")),
     };
     let mode = networks::mode(scope, &mut keys)?;
@@ -155,6 +144,9 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
     let extensions = ServiceExtensions::take(field, &mut keys)?;
     if let Some(value) = &extensions.schedule {
         schedule::apply(&mut spec, value)?;
+    }
+    if workload.kind == WorkloadKind::Job {
+        schedule::apply_triggers(&mut spec, field, &mut keys)?;
     }
     task.exclusive = extensions.exclusive;
     if let Some(build) = &mut build {
@@ -173,15 +165,23 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
     task.ready = extensions.ready.as_ref().map(|keys| crate::readiness::convert(keys, &spec)).transpose()?;
     task.networks = networks::attachments(scope, key, &task.container.hostname, &mut keys, mode.as_ref())?;
     task.log_driver = keys.take("logging").map(|field| log_driver(&field)).transpose()?;
-    let (local_binds, mounts) = crate::mounts::read(scope, &mut keys)?;
+    let (local_binds, mounts) = crate::mounts::read(scope, &mut keys, &mut task.container.extra)?;
     // A mount at `/dev/shm` takes precedence over `shm_size`.
     task.container.mounts.retain(|own| mounts.iter().all(|mount| mount.target != own.target));
     task.container.mounts.extend(mounts);
+    if owner != key && task.container.mounts.extract_if(.., |mount| mount.is_anonymous_volume()).count() > 0 {
+        scope.warn(field, "does not get the anonymous volumes of its service: give them a name");
+    }
     let secrets = references(scope, &mut keys, "secrets", &scope.secrets)?;
     let configs = references(scope, &mut keys, "configs", &scope.configs)?;
     let volumes_from = sharing::volumes_from(scope, &mut keys, &mut task)?;
+    for provider in task.container.extra.namespace_providers() {
+        if !task.colocated_with.contains(provider) {
+            task.colocated_with.push(provider.clone());
+        }
+    }
     let mut depends_on = dependencies::read(&mut keys)?;
-    sharing::add_dependencies(&mut depends_on, &volumes_from, mode.as_ref(), field);
+    sharing::add_dependencies(scope, &mut depends_on, &volumes_from, mode.as_ref(), field);
     let pull_policy = keys.take("pull_policy").map(|field| pull_policy(&field)).transpose()?.unwrap_or_default();
     keys.finish()?;
     task.container.image.clone_from(&image);
@@ -190,7 +190,9 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
     }
     spec.task_template = Arc::new(task);
     field.with_location(spec.validate().map_err(Into::into))?;
+    scope.current_service.take();
     Ok(ComposeService {
+        kind: workload.kind.clone(),
         key: key.to_owned(),
         image,
         pull_policy,
@@ -214,14 +216,15 @@ fn skip_unsupported(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) ->
             scope.warn(&field, format_args!("has no effect: {reason}"));
         }
     }
+    // `workloads` has removed this key from services. Listing it lets errors suggest it.
+    if let Some(field) = keys.take("pre_start") {
+        return Err(field.error_here("only a service can have this key"));
+    }
     for key in IGNORED_KEYS {
         keys.ignore(key);
     }
     if let Some(field) = keys.take("provider") {
         return Err(field.error_here("not supported: the cluster only runs containers"));
-    }
-    if let Some(field) = keys.take("pre_start") {
-        return Err(field.error_here("not supported: use a job, and depend on it with service_completed_successfully"));
     }
     Ok(())
 }

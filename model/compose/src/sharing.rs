@@ -42,13 +42,14 @@ pub(crate) fn volumes_from(
 /// Makes a service depend on its providers, and on the services in keys such as `pid: service:NAME`, as
 /// Compose does.
 pub(crate) fn add_dependencies(
+    scope: &ComposeContext<'_>,
     depends_on: &mut Vec<ServiceDependency>,
     volumes_from: &[VolumesFrom],
     mode: Option<&NetworkMode>,
     field: &YamlField<'_>,
 ) {
     let network_provider = if let Some(NetworkMode::Service(key)) = mode { Some(key) } else { None };
-    let service_in = |key| Some(field.keys().ok()?.text(key).ok()??.strip_prefix("service:")?.to_owned());
+    let service_in = |key| scope.provider_in(&field.keys().ok()?.take(key)?).ok()?;
     let others: Vec<String> = ["ipc", "pid", "uts"].into_iter().filter_map(service_in).collect();
     for provider in volumes_from.iter().map(|from| &from.service).chain(network_provider).chain(&others) {
         match depends_on.iter_mut().find(|dependency| dependency.service == *provider) {

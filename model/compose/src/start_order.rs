@@ -7,6 +7,7 @@ use skep_model::service::Dependency;
 use crate::dependencies::ServiceDependency;
 use crate::scope::ComposeContext;
 use crate::service::ComposeService;
+use crate::workloads::WorkloadKind;
 
 /// Validates the dependencies of all services, adds them to the service specs, and sorts the
 /// services so that each comes after its dependencies.
@@ -16,11 +17,17 @@ pub(crate) fn resolve(
     disabled: &BTreeMap<String, Vec<String>>,
 ) -> anyhow::Result<()> {
     let known: BTreeSet<String> = services.iter().map(|service| service.key.clone()).collect();
+    let jobs = services.iter().filter(|service| service.kind == WorkloadKind::Job);
+    let jobs: BTreeSet<String> = jobs.map(|job| job.key.clone()).collect();
     for service in &mut *services {
         let mut satisfied = Vec::new();
         for dependency in std::mem::take(&mut service.depends_on) {
             let other = &dependency.service;
             match disabled.get(other) {
+                _ if jobs.contains(other) => anyhow::bail!(
+                    "{}: cannot wait for job {other:?}, which only its triggers start: use pre_start",
+                    dependency.location
+                ),
                 _ if known.contains(other) => satisfied.push(dependency),
                 _ if !dependency.is_required => {}
                 Some(profiles) => anyhow::bail!(

@@ -1,5 +1,7 @@
 //! Tests the conversion of whole Compose files.
 
+mod extra_settings;
+
 use serde_json::{Value, json};
 
 use crate::files::ComposeSources;
@@ -190,9 +192,9 @@ fn owners_and_modes_that_differ_from_compose_have_a_remark() {
 #[test]
 fn keys_without_effect_are_reported_with_the_reason() {
     for (key, want) in [
-        ("pid: host", "compose.yaml:1: services.web.pid: has no effect: each task has its own PID namespace"),
+        ("cpu_count: 1", "compose.yaml:1: services.web.cpu_count: has no effect: it only applies to Windows"),
         ("network_mode: host, ports: [80]", "services.web.ports: has no effect: with network_mode"),
-        ("security_opt: [apparmor=mine]", "services.web.security_opt[0]: has no effect"),
+        ("security_opt: [writable-cgroups=true]", "services.web.security_opt[0]: has no effect"),
     ] {
         let project = read(&format!("services: {{web: {{image: a, {key}}}}}"), &[]).unwrap();
         assert!(project.warnings.iter().any(|warning| warning.contains(want)), "{key}: {:?}", project.warnings);

@@ -51,6 +51,16 @@ pub fn size(text: &str) -> anyhow::Result<i64> {
         .with_context(|| format!("invalid size {text:?}: use a value such as 512m or 2g, or a number of bytes"))
 }
 
+/// Returns whether an option of a tmpfs is neither a default nor one that Swarm's mounts have a field for.
+#[must_use]
+pub fn is_further_tmpfs_option(option: &str) -> bool {
+    match option.split_once('=') {
+        Some(("size", size)) => size.ends_with('%'),
+        Some((name, _)) => name != "mode",
+        None => !["", "ro", "rw", "noexec", "nosuid", "nodev"].contains(&option),
+    }
+}
+
 /// Splits a command line as a shell does.
 pub fn words(text: &str) -> anyhow::Result<Vec<String>> {
     shlex::split(text).with_context(|| format!("missing closing quote in {text:?}"))

@@ -209,8 +209,30 @@ impl Tables {
         self.cluster().map_or(Ok(()), |cluster| cluster.version.require(needed, feature, nodes))
     }
 
-    /// Returns an error if `transaction` creates a kind of object that some nodes cannot decode.
+    /// Returns an error if some nodes would ignore a setting of a service.
+    pub fn require_version_for(&self, spec: &skep_model::ServiceSpec) -> Result<(), UpgradeNeeded> {
+        match spec.needed_version() {
+            ClusterVersion::FIRST => Ok(()),
+            needed => self.require_version(needed, &format!("a setting of service {}", spec.name)),
+        }
+    }
+
+    /// Returns an error if `transaction` creates a kind of object that some nodes cannot decode, or writes a setting that
+    /// they would ignore.
     pub fn check_kinds(&self, transaction: &Transaction) -> Result<(), UpgradeNeeded> {
+        for action in &transaction.actions {
+            match action {
+                Action::Create(Object::Service(service)) | Action::Update(Object::Service(service)) => {
+                    self.require_version_for(&service.spec)?;
+                }
+                // A rollout may only update a service in a later transaction.
+                Action::Create(Object::Release(release)) => {
+                    release.spec.services.iter().try_for_each(|service| self.require_version_for(&service.spec))?;
+                }
+                Action::Create(_) | Action::Update(_) | Action::Delete(..) => {}
+            }
+        }
+
         let created = transaction.actions.iter().filter_map(|action| match action {
             Action::Create(object) => Some(object.key()),
             Action::Update(_) | Action::Delete(..) => None,
@@ -436,6 +458,22 @@ mod tests {
         assert_eq!(change(|node| node.bulk_port = 7), (1, 2));
         assert_eq!(change(|node| drop(node.spec.labels.insert("a".into(), "b".into()))), (3, 3));
         assert_eq!(change(|node| node.bulk_port = 8), (3, 4));
+    }
+
+    #[test]
+    fn setting_that_a_node_would_ignore_is_refused_until_the_version_has_risen() {
+        for (version, umask, is_accepted) in [(10, None, true), (10, Some(0o077), false), (11, Some(0o077), true)] {
+            let mut tables = Tables::default();
+            let cluster = Cluster { version: ClusterVersion(version), ..skep_model::cluster::testing::cluster() };
+            apply(&mut tables, Action::Create(cluster.into())).unwrap();
+
+            let mut spec = skep_model::ServiceSpec::default();
+            Arc::make_mut(&mut spec.task_template).container.extra.options.umask = umask;
+            let id = ServiceId::from_u128(1);
+            let mut transaction = Transaction::new(Timestamp::NEVER);
+            transaction.create(Service::new(id, Owner::Cluster, spec, Timestamp::NEVER));
+            assert_eq!(tables.check_kinds(&transaction).is_ok(), is_accepted, "{version} {umask:?}");
+        }
     }
 
     #[test]

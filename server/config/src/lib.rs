@@ -225,6 +225,13 @@ impl DaemonConfig {
         }
     }
 
+    /// Returns all runtimes by name. `None` is the built-in runtime.
+    pub fn named_runtimes(&self) -> BTreeMap<String, Option<ExternalRuntime>> {
+        let built_in = BUILT_IN_NAMES.into_iter().map(|name| (name.to_owned(), None));
+        let external = self.runtimes.iter().map(|(name, runtime)| (name.clone(), Some(runtime.clone())));
+        built_in.chain(external).collect()
+    }
+
     /// Returns the built-in runtime's name in API responses: `runc`, unless another runtime has
     /// that name.
     pub fn built_in_runtime(&self) -> &'static str {

@@ -41,6 +41,7 @@ fn engine_config(config: &DaemonConfig, api_sockets: Vec<PathBuf>) -> anyhow::Re
     engine.storage = config.storage;
     engine.log = config.log.clone();
     engine.runtime = config.runtimes.get(&config.default_runtime).cloned();
+    engine.named_runtimes = config.named_runtimes();
     engine.bridge = config.networks.bridge.clone();
     engine.bridge.is_ipv6_only = skep_host_net::is_ipv6_only(&config.data_root.join("ipv6-only"));
     engine.userland_proxy = config.networks.userland_proxy;

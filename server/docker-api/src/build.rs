@@ -128,11 +128,14 @@ impl BuildQuery {
             limits: ResourceLimits {
                 memory_bytes: self.memory,
                 memory_swap_bytes: self.memswap,
-                cpu_shares: self.cpushares,
-                cpuset_cpus: self.cpusetcpus.clone(),
-                cpuset_mems: self.cpusetmems.clone(),
-                cpu_period_micros: self.cpuperiod,
-                cpu_quota_micros: self.cpuquota,
+                cgroup: skep_engine::CgroupLimits {
+                    cpu_shares: self.cpushares,
+                    cpuset_cpus: self.cpusetcpus.clone(),
+                    cpuset_mems: self.cpusetmems.clone(),
+                    cpu_period_micros: self.cpuperiod,
+                    cpu_quota_micros: self.cpuquota,
+                    ..Default::default()
+                },
                 ..ResourceLimits::default()
             },
             shm_size_bytes: self.shmsize,

@@ -155,7 +155,7 @@ fn matches_filters(engine: &Engine, c: &ContainerDetails, filters: &Filters) -> 
     filters.any("id", |id| c.id.starts_with(id))
         && filters.any("name", named)
         && filters.labels("label", &c.config.labels)
-        && filters.labels("annotation", &c.config.annotations)
+        && filters.labels("annotation", &c.config.options.annotations)
         && filters.any("status", |status| c.state.as_str() == status)
         && filters.any("exited", exited)
         && filters.any("ancestor", |image| {

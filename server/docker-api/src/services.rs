@@ -121,6 +121,16 @@ pub fn check_ports(state: &State, spec: &ServiceSpec, before: &[&ServiceSpec]) -
     Ok(())
 }
 
+/// Checks that all nodes know the settings of a service. The store does that too, but an older leader would already
+/// lose them when it decodes the command.
+///
+/// # Errors
+///
+/// Returns a conflict that names the nodes to upgrade.
+pub fn check_version(tables: &Tables, spec: &ServiceSpec) -> Result<(), ApiError> {
+    tables.require_version_for(spec).map_err(|error| ApiError::conflict(error.to_string()))
+}
+
 /// Returns the name of a running container on this host that publishes the same port.
 fn container_on_port(state: &State, port: &PortConfig) -> Option<String> {
     for container in state.engine.containers().list() {
@@ -158,6 +168,7 @@ pub(super) async fn create(
     warnings.extend(warnings::for_spec(&state, &spec, None));
     let manager = state.swarm.manager().await?;
     let before = manager.stale_view();
+    check_version(&before, &spec)?;
     warnings.extend(skep_manager_core::managed_volumes::empty_start_warnings(&before, &spec));
     let stored_application = application.as_ref().and_then(|name| before.applications.by_name(name));
     let owner = stored_application.map(|application| application.owner()).unwrap_or_default();
@@ -267,6 +278,7 @@ fn keep_own_fields(spec: &mut ServiceSpec, before: &ServiceSpec, removed: &str) 
     removed.keep("ColocatedWith", &mut task.colocated_with, &old.colocated_with);
     removed.keep("Privileged", &mut task.container.privileged, &old.container.privileged);
     removed.keep("Devices", &mut task.container.devices, &old.container.devices);
+    removed.keep("Extra", &mut task.container.extra, &old.container.extra);
 
     // These fields describe mounts, and end with them.
     let mounts = &task.container.mounts;
@@ -340,6 +352,7 @@ pub(super) async fn update(
         "" | "none" => {
             let mut spec = read_spec(&body)?;
             keep_own_fields(&mut spec, &before.spec, &query.remove);
+            check_version(&tables, &spec)?;
             setting_labels::apply_to_service(&mut spec)?;
 
             // Without new credentials, the service keeps its old ones.
@@ -485,11 +498,12 @@ mod tests {
     }
 
     #[test]
-    fn devices_privileges_and_dependencies_are_kept_unless_the_client_removes_them() {
+    fn devices_privileges_limits_and_dependencies_are_kept_unless_the_client_removes_them() {
         let mut before = ServiceSpec { depends_on: vec![Default::default()], ..ServiceSpec::default() };
         let task = Arc::make_mut(&mut before.task_template);
         task.colocated_with.push("db".to_owned());
         task.container.privileged = true;
+        task.container.extra.limits.cpu_quota_micros = 5000;
         task.container.devices.push(Default::default());
 
         for (removed, want) in [("", &before), ("All", &ServiceSpec::default())] {

@@ -149,6 +149,12 @@ impl Opener {
             self.open_text(word, &format!("a command of service {service}"), identity)?;
         }
 
+        for hook in container.extra.hooks_mut() {
+            for text in hook.command.iter_mut().chain(&mut hook.env) {
+                self.open_text(text, &format!("a hook of service {service}"), identity)?;
+            }
+        }
+
         if has_sealed(spec) {
             return Err(ApiError::bad_request(format!(
                 "service {service} has a sealed value in a setting that cannot be secret: they only work in \

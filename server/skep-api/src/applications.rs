@@ -214,6 +214,7 @@ async fn read_service(
     let requires_platform = !spec.task_template.placement.platforms.is_empty();
     Credentials::from_header(registry_auth.expose()).map_err(ApiError::bad_request)?;
     normalize_service(&mut spec)?;
+    services::check_version(&scope.tables, &spec)?;
     skep_docker_api::setting_labels::apply_to_service(&mut spec)?;
     spec.labels.insert(NAMESPACE_LABEL.to_owned(), name.to_owned());
     spec.name_anonymous_volumes(&[]).map_err(ApiError::bad_request)?;

@@ -39,7 +39,11 @@ pub(super) struct ScheduleArgs {
 impl ScheduleArgs {
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> anyhow::Result<()> {
         if let Some(cron) = &self.schedule {
-            spec.schedule.get_or_insert_default().cron.clone_from(cron);
+            let schedule = spec.schedule.get_or_insert_default();
+            schedule.cron.clone_from(cron);
+            if schedule.triggers == skep_model::schedule::Triggers::UsersOnly {
+                schedule.triggers = skep_model::schedule::Triggers::TimesAndUsers;
+            }
         }
         if self.schedule_timezone.is_some() || self.schedule_overlap.is_some() || self.schedule_timeout.is_some() {
             let schedule = spec.schedule.as_mut().context("the service has no schedule: add --schedule")?;

@@ -79,7 +79,7 @@ impl ContainerConfig {
     /// get a default profile, but the host does not support AppArmor.
     #[must_use]
     pub fn apparmor_profile(&self) -> Option<&str> {
-        match self.apparmor.as_str() {
+        match self.options.apparmor.as_str() {
             "" if self.privileged => has_apparmor().then_some(UNCONFINED),
             "" | DEFAULT | DOCKER_DEFAULT => has_apparmor().then_some(DEFAULT),
             named => Some(named),
@@ -186,7 +186,11 @@ mod tests {
     #[test]
     fn container_gets_the_requested_profile() {
         let named = |apparmor: &str, privileged| {
-            let config = ContainerConfig { apparmor: apparmor.into(), privileged, ..ContainerConfig::default() };
+            let config = ContainerConfig {
+                options: crate::ContainerOptions { apparmor: apparmor.into(), ..Default::default() },
+                privileged,
+                ..ContainerConfig::default()
+            };
             config.apparmor_profile().map(str::to_owned)
         };
         assert_eq!(check_apparmor(DOCKER_DEFAULT).is_ok(), has_apparmor());

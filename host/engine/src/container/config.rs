@@ -13,6 +13,9 @@ pub use skep_local_net::PublishedPort;
 use skep_local_net::{CONFINED_NETWORK, DEFAULT_NETWORK, EndpointSpec};
 use skep_log_archive::Destination;
 use skep_log_drivers::config::LogConfig;
+pub use skep_model::container::options::{
+    BlockIoLimit, BlockIoLimitKind, CgroupLimits, ContainerOptions, NamespaceMode, SharedMemoryMode,
+};
 use skep_model::container::{HealthConfig, Ulimit};
 
 use crate::container::id_map::IdMap;
@@ -50,9 +53,6 @@ pub struct ContainerConfig {
     /// Whether programs are prevented from gaining privileges, for example through set-user-ID
     /// bits. `None` is the daemon's default.
     pub no_new_privileges: Option<bool>,
-    /// Whether the container uses the host's user namespace, regardless of the daemon's default
-    /// (`--userns=host`).
-    pub host_users: bool,
     /// The mapping of the container's user and group ids to those of the host. `None` if the
     /// container uses the host's user namespace.
     pub id_map: Option<IdMap>,
@@ -97,32 +97,16 @@ pub struct ContainerConfig {
     pub devices: Vec<HostDevice>,
     /// Fully qualified names of CDI devices, such as `nvidia.com/gpu=0`.
     pub cdi_devices: Vec<String>,
-    /// Device cgroup rules such as `c 10:200 rwm`.
-    pub device_rules: Vec<String>,
     /// The size of `/dev/shm`. 0 means 64 MiB.
     pub shm_size_bytes: i64,
-    pub pid_mode: NamespaceMode,
-    pub ipc_mode: NamespaceMode,
-    /// The kind of `/dev/shm` if the container has its own IPC namespace.
-    pub shared_memory: SharedMemoryMode,
-    pub uts_mode: NamespaceMode,
-    pub cgroup_mode: NamespaceMode,
-    pub domainname: String,
-    /// Annotations for the OCI runtime spec.
-    pub annotations: BTreeMap<String, String>,
-    /// Paths to hide in the container. `None` means the default ones.
-    pub masked_paths: Option<Vec<String>>,
-    /// Paths that are read-only in the container. `None` means the default ones.
-    pub read_only_paths: Option<Vec<String>>,
+    /// The options that tasks have, too. They are stored next to the other fields.
+    #[serde(flatten)]
+    pub options: ContainerOptions,
     /// A custom seccomp profile in the format of the OCI runtime spec. Null means the default
     /// profile.
     pub seccomp_profile: serde_json::Value,
-    /// The name of an AppArmor profile, or `unconfined`. Empty means the default profile.
-    pub apparmor: String,
     /// Ports exposed by the image or with `--expose`. `--publish-all` publishes them.
     pub exposed_ports: Vec<String>,
-    /// The parent cgroup. Empty means the engine's default.
-    pub cgroup_parent: String,
     /// Whether the container only gets the CPUs and disks that nothing else needs.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_background: bool,
@@ -164,27 +148,6 @@ pub struct RequestedSettings {
 fn requested_settings<'de, D: Deserializer<'de>>(d: D) -> Result<Option<Box<RequestedSettings>>, D::Error> {
     let value = serde_json::Value::deserialize(d)?;
     Ok(skep_api_types::json::from_value(value).unwrap_or_default())
-}
-
-/// Whether a container has its own namespace, or shares that of the host or another container.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum NamespaceMode {
-    #[default]
-    Private,
-    Host,
-    /// The namespace of another container, given by its id. That container must be running.
-    Container(String),
-}
-
-/// The sharing mode of `/dev/shm` in a container with its own IPC namespace.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SharedMemoryMode {
-    /// Only this container can use the shared memory.
-    #[default]
-    Private,
-    /// Containers that join the IPC namespace also share `/dev/shm`.
-    Shareable,
-    None,
 }
 
 /// A link to another container under an alias.
@@ -358,14 +321,14 @@ impl ContainerConfig {
     #[must_use]
     pub fn masked_paths(&self) -> Option<Vec<String>> {
         let default = || MASKED.iter().map(|&path| path.to_owned()).chain(thermal_throttle_paths()).collect();
-        (!self.privileged).then(|| self.masked_paths.clone().unwrap_or_else(default))
+        (!self.privileged).then(|| self.options.masked_paths.clone().unwrap_or_else(default))
     }
 
     /// Returns the read-only paths, or `None` if the container is privileged.
     #[must_use]
     pub fn read_only_paths(&self) -> Option<Vec<String>> {
         let default = || READ_ONLY.iter().map(|&path| path.to_owned()).collect();
-        (!self.privileged).then(|| self.read_only_paths.clone().unwrap_or_else(default))
+        (!self.privileged).then(|| self.options.read_only_paths.clone().unwrap_or_else(default))
     }
 
     /// Returns the size of `/dev/shm`.
@@ -504,23 +467,16 @@ pub(crate) struct FileMount {
 #[serde(default)]
 pub struct ResourceLimits {
     pub nano_cpus: i64,
-    pub cpu_shares: u64,
     pub memory_bytes: i64,
     pub memory_reservation_bytes: i64,
     /// The limit of memory and swap together. -1 means unlimited swap. 0 means as much swap as
     /// memory.
     pub memory_swap_bytes: i64,
     pub memory_swappiness: Option<u64>,
-    pub oom_kill_disable: bool,
     pub pids: i64,
-    pub cpu_period_micros: u64,
-    pub cpu_quota_micros: i64,
-    pub cpuset_cpus: String,
-    pub cpuset_mems: String,
-    /// The relative weight for block I/O, from 10 to 1000. 0 keeps the default weight.
-    pub blkio_weight: u16,
-    /// Limits for individual block devices.
-    pub block: Vec<BlockIoLimit>,
+    /// The limits that Swarm's services lack. They are stored next to the other fields.
+    #[serde(flatten)]
+    pub cgroup: CgroupLimits,
 }
 
 impl ResourceLimits {
@@ -529,28 +485,6 @@ impl ResourceLimits {
     pub const fn memory_and_swap_bytes(&self) -> i64 {
         if self.memory_swap_bytes == 0 { self.memory_bytes.saturating_mul(2) } else { self.memory_swap_bytes }
     }
-}
-
-/// A limit for one block device.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BlockIoLimit {
-    pub kind: BlockIoLimitKind,
-    /// The device's path given by the user.
-    pub path: String,
-    pub major: u64,
-    pub minor: u64,
-    /// The weight, bytes per second, or operations per second, depending on `kind`.
-    pub amount: u64,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum BlockIoLimitKind {
-    Weight,
-    ReadBytes,
-    WriteBytes,
-    ReadOperations,
-    WriteOperations,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -579,4 +513,32 @@ pub enum StorageDriver {
     Vfs,
     /// Creates each root file system as a btrfs snapshot. Requires a data directory on btrfs.
     Btrfs,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn options_and_limits_keep_their_places_in_stored_containers() {
+        let stored = json!({
+            "domainname": "example.test", "pid_mode": "Host", "ipc_mode": {"Container": "1a"}, "uts_mode": "Host",
+            "shared_memory": "Shareable", "cgroup_mode": "Host", "cgroup_parent": "/own", "host_users": true,
+            "device_rules": ["c 1:3 r"], "annotations": {"a": "b"}, "apparmor": "own", "masked_paths": [],
+            "read_only_paths": ["/a"],
+            "limits": {
+                "nano_cpus": 1, "memory_bytes": 2, "memory_reservation_bytes": 3, "memory_swap_bytes": -1,
+                "memory_swappiness": 5, "pids": 6, "cpu_shares": 7, "cpu_period_micros": 8, "cpu_quota_micros": -1,
+                "cpuset_cpus": "0", "cpuset_mems": "1", "blkio_weight": 10, "oom_kill_disable": true,
+                "block": [{"kind": "read-bytes", "path": "/dev/sda", "major": 8, "minor": 0, "amount": 9}],
+            },
+        });
+        let config: ContainerConfig = serde_json::from_str(&stored.to_string()).unwrap();
+        let written = serde_json::to_value(&config).unwrap();
+        for (key, value) in stored.as_object().unwrap() {
+            assert_eq!(written[key], *value, "{key}");
+        }
+    }
 }

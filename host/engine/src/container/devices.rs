@@ -10,6 +10,7 @@ use libcontainer::oci_spec::runtime::{LinuxDevice, LinuxDeviceCgroup, LinuxDevic
 use nix::sys::stat::{major, minor};
 use serde::Deserialize;
 use skep_bpf::{Assembler, JumpCondition, Program, ProgramKind, R0, R1, R2, R3, R4, R5, Width};
+use skep_model::container::options;
 
 use crate::container::cgroup::{self, has_cgroups_v2};
 use crate::container::config::ContainerConfig;
@@ -40,7 +41,7 @@ pub(crate) fn rules(config: &ContainerConfig) -> Vec<LinuxDeviceCgroup> {
             rules.push(allow_node(&node.to_spec(), &device.access));
         }
     }
-    rules.extend(config.device_rules.iter().filter_map(|text| rule(text)));
+    rules.extend(config.options.device_rules.iter().filter_map(|text| rule(text)));
     rules
 }
 
@@ -110,12 +111,8 @@ pub fn block_device(path: &str) -> io::Result<(u64, u64)> {
 }
 
 fn rule(text: &str) -> Option<LinuxDeviceCgroup> {
-    let parts: Vec<&str> = text.split(' ').collect();
-    let &[kind, numbers, access] = parts.as_slice() else { return None };
-    let known = matches!(kind, "a" | "b" | "c") && !access.is_empty() && access.chars().all(|c| "rwm".contains(c));
-    let (major, minor) = numbers.split_once(':').filter(|_| known)?;
-    let number = |text: &str| if text == "*" { Some(None) } else { text.parse().ok().map(Some) };
-    Some(allow(Some(kind.parse().ok()?), number(major)?, number(minor)?, access))
+    let options::DeviceRule { kind, major, minor, access } = options::DeviceRule::parse(text)?;
+    Some(allow(Some(kind.parse().ok()?), major, minor, access))
 }
 
 /// Restricts a container to the devices allowed in its OCI spec. `pid` is a process of the
@@ -291,7 +288,7 @@ mod tests {
         let device = HostDevice { host_path: "/dev/null".into(), path: "/dev/nothing".into(), access: "r".into() };
         let config = ContainerConfig {
             devices: vec![device],
-            device_rules: vec!["c 10:200 rw".into()],
+            options: crate::ContainerOptions { device_rules: vec!["c 10:200 rw".into()], ..Default::default() },
             ..ContainerConfig::default()
         };
         assert_eq!(nodes(&config)[0].path(), Path::new("/dev/nothing"));
@@ -317,7 +314,10 @@ mod tests {
         let rules_of =
             |config: &ContainerConfig| serde_json::from_value::<Vec<DeviceRule>>(json!(rules(config))).unwrap();
         let config = ContainerConfig {
-            device_rules: ["c 10:200 r", "c 10:200 w", "b 8:* r", "a 77:1 w"].map(str::to_owned).into(),
+            options: crate::ContainerOptions {
+                device_rules: ["c 10:200 r", "c 10:200 w", "b 8:* r", "a 77:1 w"].map(str::to_owned).into(),
+                ..Default::default()
+            },
             ..ContainerConfig::default()
         };
         let code: Vec<u8> = program(&rules_of(&config)).unwrap().iter().flat_map(|one| one.to_le_bytes()).collect();

@@ -51,7 +51,7 @@ pub(crate) fn updatable_limits(config: &ContainerConfig) -> LinuxResources {
         pids.set_limit(limits.pids);
         resources.set_pids(Some(pids));
     }
-    if limits.blkio_weight > 0 || !limits.block.is_empty() {
+    if limits.cgroup.blkio_weight > 0 || !limits.cgroup.block.is_empty() {
         resources.set_block_io(Some(block_limits(limits)));
     }
     resources
@@ -63,17 +63,17 @@ fn cpu_limits(limits: &ResourceLimits) -> LinuxCpu {
         cpu.set_period(Some(CPU_PERIOD_MICROS.cast_unsigned()));
         cpu.set_quota(Some(limits.nano_cpus / (1_000_000_000 / CPU_PERIOD_MICROS)));
     }
-    if limits.cpu_shares > 0 {
-        cpu.set_shares(Some(limits.cpu_shares));
+    if limits.cgroup.cpu_shares > 0 {
+        cpu.set_shares(Some(limits.cgroup.cpu_shares));
     }
-    if limits.cpu_period_micros > 0 {
-        cpu.set_period(Some(limits.cpu_period_micros));
+    if limits.cgroup.cpu_period_micros > 0 {
+        cpu.set_period(Some(limits.cgroup.cpu_period_micros));
     }
-    if limits.cpu_quota_micros != 0 {
-        cpu.set_quota(Some(limits.cpu_quota_micros));
+    if limits.cgroup.cpu_quota_micros != 0 {
+        cpu.set_quota(Some(limits.cgroup.cpu_quota_micros));
     }
     let cpuset = |set: &String| (!set.is_empty()).then(|| set.clone());
-    cpu.set_cpus(cpuset(&limits.cpuset_cpus)).set_mems(cpuset(&limits.cpuset_mems));
+    cpu.set_cpus(cpuset(&limits.cgroup.cpuset_cpus)).set_mems(cpuset(&limits.cgroup.cpuset_mems));
     cpu
 }
 
@@ -85,7 +85,7 @@ fn memory_limits(limits: &ResourceLimits) -> LinuxMemory {
         .set_reservation(unless_zero(limits.memory_reservation_bytes))
         .set_swap(unless_zero(limits.memory_and_swap_bytes()).filter(|_| can_limit_swap()))
         .set_swappiness(limits.memory_swappiness)
-        .set_disable_oom_killer(limits.oom_kill_disable.then_some(true));
+        .set_disable_oom_killer(limits.cgroup.oom_kill_disable.then_some(true));
     memory
 }
 
@@ -102,7 +102,7 @@ fn block_limits(limits: &ResourceLimits) -> LinuxBlockIo {
     };
     let mut block = LinuxBlockIo::default();
     block
-        .set_weight((limits.blkio_weight > 0).then_some(limits.blkio_weight))
+        .set_weight((limits.cgroup.blkio_weight > 0).then_some(limits.cgroup.blkio_weight))
         .set_weight_device(device_limits(limits, BlockIoLimitKind::Weight, weight))
         .set_throttle_read_bps_device(device_limits(limits, BlockIoLimitKind::ReadBytes, rate))
         .set_throttle_write_bps_device(device_limits(limits, BlockIoLimitKind::WriteBytes, rate))
@@ -117,6 +117,6 @@ fn device_limits<T>(
     kind: BlockIoLimitKind,
     convert: impl Fn(&BlockIoLimit) -> T,
 ) -> Option<Vec<T>> {
-    let devices: Vec<_> = limits.block.iter().filter(|limit| limit.kind == kind).map(convert).collect();
+    let devices: Vec<_> = limits.cgroup.block.iter().filter(|limit| limit.kind == kind).map(convert).collect();
     (!devices.is_empty()).then_some(devices)
 }

@@ -235,7 +235,7 @@ impl ContainerDirs {
                 hosts += &format!("{line}\n");
             }
         }
-        let fqdn = match config.domainname.as_str() {
+        let fqdn = match config.options.domainname.as_str() {
             "" => config.hostname.clone(),
             domain => format!("{}.{domain}", config.hostname),
         };

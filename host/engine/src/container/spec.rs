@@ -95,6 +95,8 @@ const RESOURCES: [Resource; 16] = [
     Resource::RLIMIT_STACK,
 ];
 
+/// The file mode creation mask of processes, the same as in Docker.
+const UMASK_DEFAULT: u32 = 0o022;
 /// The group that owns terminals by convention (`tty`).
 pub(crate) const TTY_GROUP: u32 = 5;
 /// The default capabilities of containers, the same as in Docker.
@@ -236,9 +238,9 @@ fn base_spec(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> io::Result
     root.set_path(inputs.rootfs.to_owned()).set_readonly(Some(config.read_only));
     let mut spec = Spec::default();
     spec.set_version("1.0.2".into())
-        .set_hostname((config.uts_mode != NamespaceMode::Host).then(|| config.hostname.clone()))
-        .set_domainname((!config.domainname.is_empty()).then(|| config.domainname.clone()))
-        .set_annotations(Some(config.annotations.clone().into_iter().collect()))
+        .set_hostname((config.options.uts_mode != NamespaceMode::Host).then(|| config.hostname.clone()))
+        .set_domainname((!config.options.domainname.is_empty()).then(|| config.options.domainname.clone()))
+        .set_annotations(Some(config.options.annotations.clone().into_iter().collect()))
         .set_root(Some(root))
         .set_process(Some(process(config, inputs, &capabilities)?))
         .set_mounts(Some(mounts(config, inputs)))
@@ -265,7 +267,7 @@ fn process(
     user.set_uid(inputs.user.uid)
         .set_gid(inputs.user.gid)
         .set_additional_gids(Some(inputs.user.groups.clone()))
-        .set_umask(Some(0o022));
+        .set_umask(Some(config.options.umask.unwrap_or(UMASK_DEFAULT)));
     let mut process = Process::default();
     process
         .set_terminal(Some(config.tty))
@@ -443,7 +445,7 @@ fn protected_paths(config: &ContainerConfig) -> [Vec<String>; 2] {
 
 /// Returns the mounts that show a container its own cgroups. `access` is `ro` or `rw`.
 fn own_cgroup_mounts(config: &ContainerConfig, own: &Cgroup, access: &str) -> Vec<Mount> {
-    let joins_processes = matches!(config.pid_mode, NamespaceMode::Container(_));
+    let joins_processes = matches!(config.options.pid_mode, NamespaceMode::Container(_));
     if has_cgroups_v2() || config.runtime.is_some() || !joins_processes {
         return vec![oci::mount(cgroup::ROOT, "cgroup", "cgroup", &["nosuid", "noexec", "nodev", "relatime", access])];
     }
@@ -481,7 +483,7 @@ fn system_mounts(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Vec<Mo
     if !own_mount(cgroup::ROOT) {
         mounts.extend(own_cgroup_mounts(config, inputs.cgroup, access));
     }
-    if config.ipc_mode == NamespaceMode::Host {
+    if config.options.ipc_mode == NamespaceMode::Host {
         mounts.push(match Path::new("/dev/mqueue").exists() {
             true => mount("/dev/mqueue", "bind", "/dev/mqueue", &["rbind"]),
             // The host has no `/dev/mqueue` to bind. A new mqueue mount shows the same queues,
@@ -500,7 +502,7 @@ fn system_mounts(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Vec<Mo
                 &shared.display().to_string(),
                 &["rbind", "nosuid", "noexec", "nodev"],
             ));
-        } else if config.shared_memory != SharedMemoryMode::None {
+        } else if config.options.shared_memory != SharedMemoryMode::None {
             let size = format!("size={}", config.shm_size_bytes());
             mounts.push(mount("/dev/shm", "tmpfs", "shm", &["nosuid", "noexec", "nodev", "mode=1777", &size]));
         }
@@ -597,10 +599,10 @@ fn namespaces(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Vec<Linux
     };
     let mut namespaces = vec![namespace(LinuxNamespaceType::Mount, None)];
     for (kind, file, mode) in [
-        (LinuxNamespaceType::Pid, "pid", &config.pid_mode),
-        (LinuxNamespaceType::Ipc, "ipc", &config.ipc_mode),
-        (LinuxNamespaceType::Uts, "uts", &config.uts_mode),
-        (LinuxNamespaceType::Cgroup, "cgroup", &config.cgroup_mode),
+        (LinuxNamespaceType::Pid, "pid", &config.options.pid_mode),
+        (LinuxNamespaceType::Ipc, "ipc", &config.options.ipc_mode),
+        (LinuxNamespaceType::Uts, "uts", &config.options.uts_mode),
+        (LinuxNamespaceType::Cgroup, "cgroup", &config.options.cgroup_mode),
     ] {
         match mode {
             NamespaceMode::Private => namespaces.push(namespace(kind, None)),
@@ -639,14 +641,18 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::container::config::ContainerOptions;
 
     #[test]
     fn spec_contains_none_of_the_defaults_of_the_library() {
         let config = ContainerConfig {
             args: vec!["true".into()],
             cap_drop: vec!["ALL".into()],
-            uts_mode: NamespaceMode::Host,
-            masked_paths: Some(Vec::new()),
+            options: ContainerOptions {
+                uts_mode: NamespaceMode::Host,
+                masked_paths: Some(Vec::new()),
+                ..ContainerOptions::default()
+            },
             ..ContainerConfig::default()
         };
         let inputs = OciSpecInputs {

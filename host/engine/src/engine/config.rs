@@ -1,5 +1,6 @@
 //! The engine's configuration, including its defaults for containers.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -44,6 +45,8 @@ pub struct EngineConfig {
     pub storage: Option<StorageDriver>,
     /// The default runtime. `None` is the built-in runtime.
     pub runtime: Option<ExternalRuntime>,
+    /// All runtimes by name. `None` is the built-in runtime.
+    pub named_runtimes: BTreeMap<String, Option<ExternalRuntime>>,
     /// The default log configuration of containers.
     pub log: LogConfig,
     pub bridge: BridgeConfig,
@@ -80,6 +83,7 @@ impl EngineConfig {
             id_map: None,
             storage: None,
             runtime: None,
+            named_runtimes: BTreeMap::new(),
             log: LogConfig::default(),
             bridge: BridgeConfig::default(),
             userland_proxy: true,

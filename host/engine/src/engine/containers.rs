@@ -188,6 +188,15 @@ impl Containers {
         self.config.runtime.clone()
     }
 
+    /// Returns the runtime with this name, or `None` for the built-in one. An empty name selects the default.
+    pub fn runtime(&self, name: &str) -> Result<Option<ExternalRuntime>, EngineError> {
+        if name.is_empty() {
+            return Ok(self.default_runtime());
+        }
+        let runtime = self.config.named_runtimes.get(name).cloned();
+        runtime.ok_or_else(|| EngineError::Invalid(format!("unknown or invalid runtime name: {name}")))
+    }
+
     /// Attaches to a container, immediately if it is running and otherwise at its next start.
     pub fn attach(&self, name: &str) -> Result<oneshot::Receiver<AttachedStreams>, EngineError> {
         let container = self.table.find(name)?;
@@ -254,7 +263,11 @@ impl Containers {
         let container = self.table.find(name)?;
         let _guard = container.begin_operation().await?;
         let mut updated = ContainerConfig { limits: limits.clone(), ..(*container.config()).clone() };
-        updated.limits.block.extend(removed_limits(&container.config().limits.block, &limits.block));
+        updated
+            .limits
+            .cgroup
+            .block
+            .extend(removed_limits(&container.config().limits.cgroup.block, &limits.cgroup.block));
         if matches!(container.state(), ContainerState::Running(_)) {
             container.require_writable()?;
             let cgroup = self.runtimes.cgroup(&container);

@@ -182,7 +182,8 @@ impl Launcher {
     /// container id. Fails if one of them is not running.
     fn peers(&self, container: &Container, config: &ContainerConfig) -> io::Result<BTreeMap<String, i32>> {
         let mut peers = BTreeMap::new();
-        let modes = [("PID", &config.pid_mode), ("IPC", &config.ipc_mode), ("UTS", &config.uts_mode)];
+        let modes =
+            [("PID", &config.options.pid_mode), ("IPC", &config.options.ipc_mode), ("UTS", &config.options.uts_mode)];
         let shared = modes.into_iter().filter_map(|(what, mode)| match mode {
             NamespaceMode::Container(id) => Some((what, id)),
             NamespaceMode::Private | NamespaceMode::Host => None,
@@ -212,7 +213,7 @@ impl Launcher {
             };
             peers.insert(id.clone(), running.pid);
         }
-        if let NamespaceMode::Container(id) = &config.pid_mode {
+        if let NamespaceMode::Container(id) = &config.options.pid_mode {
             self.refuse_tracers(peers[id])?;
         }
         Ok(peers)
@@ -230,7 +231,7 @@ impl Launcher {
             let ContainerState::Running(running) = other.state() else { continue };
             let config = other.config();
             // These containers control the host anyway.
-            if config.privileged || config.pid_mode == NamespaceMode::Host {
+            if config.privileged || config.options.pid_mode == NamespaceMode::Host {
                 continue;
             }
             if spec::capabilities(&config).contains("CAP_SYS_PTRACE") && namespace_of(running.pid) == namespace {
@@ -247,14 +248,14 @@ impl Launcher {
     /// directory with `--ipc=shareable`, or the other container's with `--ipc=container:NAME`.
     /// Returns `None` in all other cases.
     fn shared_memory(&self, container: &Container, config: &ContainerConfig) -> io::Result<Option<PathBuf>> {
-        match &config.ipc_mode {
-            NamespaceMode::Private if config.shared_memory == SharedMemoryMode::Shareable => {
+        match &config.options.ipc_mode {
+            NamespaceMode::Private if config.options.shared_memory == SharedMemoryMode::Shareable => {
                 container.dirs.create_shared_memory(config.shm_size_bytes()).map(Some)
             }
             NamespaceMode::Private | NamespaceMode::Host => Ok(None),
             NamespaceMode::Container(id) => {
                 let owner = self.table.find(id).map_err(io::Error::other)?;
-                if owner.config().shared_memory == SharedMemoryMode::Shareable {
+                if owner.config().options.shared_memory == SharedMemoryMode::Shareable {
                     return Ok(Some(owner.dirs.shared_memory()));
                 }
                 Err(io::Error::other(format!(

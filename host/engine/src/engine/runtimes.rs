@@ -60,7 +60,7 @@ impl Runtimes {
         }
         let config = container.config();
         let driver = self.config.cgroup_driver;
-        let parent = match config.cgroup_parent.as_str() {
+        let parent = match config.options.cgroup_parent.as_str() {
             // Weights only count among siblings. At the top, the container also gives way to the proxy and the daemon.
             "" if config.is_background && self.config.cgroup_parent == driver.default_parent() => driver.root(),
             "" => &self.config.cgroup_parent,

@@ -65,7 +65,7 @@ impl<'a> DirectoryVolumes<'a> {
         for mount in &mut Arc::make_mut(&mut spec.task_template).container.mounts {
             let source = Path::new(&mount.source);
             let is_in_project = source.starts_with(self.project) && source != self.project;
-            if mount.kind != MountKind::Bind || mount.bind_options.is_some() || !is_in_project {
+            if mount.kind != MountKind::Bind || mount.has_propagation() || !is_in_project {
                 continue;
             }
             // A mount of a parent must show the same files as the volumes in it, wherever these are.

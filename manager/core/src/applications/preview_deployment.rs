@@ -125,6 +125,7 @@ fn shrink(spec: &mut ServiceSpec, limits: &PreviewLimits) {
     own.memory_bytes.0 = at_most(own.memory_bytes.0, limits.memory.0);
     own.pids = at_most(own.pids, limits.processes.into());
     task.resources.swap_bytes = Some(0);
+    task.container.extra.limits.remove_weights();
     task.placement.constraints.retain(|constraint| !limits.constraints.contains(constraint));
     task.placement.constraints.extend(limits.constraints.iter().cloned());
     task.log_driver.take_if(|driver| driver.name != "none");

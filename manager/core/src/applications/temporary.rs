@@ -9,7 +9,8 @@ use std::sync::Arc;
 use skep_model::anonymous_volumes::REPLICA_SUFFIX;
 use skep_model::application::ApplicationKind;
 use skep_model::backup_test::TestRun;
-use skep_model::container::{ContainerSpec, Driver, Mount, MountKind, SecretReference, VolumeOptions};
+use skep_model::container::options::NamespaceMode;
+use skep_model::container::{ContainerSpec, Driver, ExtraSettings, Mount, MountKind, SecretReference, VolumeOptions};
 use skep_model::name::scoped_service_name;
 use skep_model::owner::{Author, NAMESPACE_LABEL};
 use skep_model::preview::{SECRETS_DIR, clone_name};
@@ -237,6 +238,7 @@ impl Copier<'_, '_> {
             self.copy.omissions.push(format!("service {name} runs without its devices and added capabilities"));
         }
         let mut new = ContainerSpec {
+            extra: self.extra_settings(service),
             image: old.image,
             registry_auth: old.registry_auth,
             // Other labels could make a proxy or an agent on the node take the container for the real one.
@@ -281,6 +283,23 @@ impl Copier<'_, '_> {
             used.config_name = name;
         }
         Ok(new)
+    }
+
+    /// Returns the extra settings of a service without those that need trust.
+    fn extra_settings(&mut self, service: &Service) -> Box<ExtraSettings> {
+        let mut extra = service.spec.task_template.container.extra.clone();
+        let removed = extra.remove_trusted();
+        if !removed.is_empty() {
+            self.copy.omissions.push(format!("service {} runs without {}", service.spec.name, removed.join(", ")));
+        }
+        extra.limits.remove_weights();
+        for mode in extra.options.shareable_namespaces_mut() {
+            if let NamespaceMode::Container(original) = mode {
+                let copy = self.copy.services.get(original).cloned();
+                *mode = copy.map_or(NamespaceMode::Private, NamespaceMode::Container);
+            }
+        }
+        extra
     }
 
     /// For a preview, returns references to the values that it will generate in place of these secrets. The command

@@ -26,6 +26,7 @@ pub(crate) fn create(
     request: OneOffSpec,
 ) -> Result<Outcome, ControlError> {
     let origin = load(tables, origin)?;
+    super::service_state::check_manual_run(&origin)?;
     let slot = choose_slot(tables, &origin, request.replica)?;
     let name = &origin.spec.name;
     let suffix = id.to_string();

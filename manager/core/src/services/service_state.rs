@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use skep_model::schedule::ScheduleStatus;
+use skep_model::schedule::{ScheduleStatus, Triggers};
 use skep_model::{Service, ServiceId, TaskState, Timestamp};
 use skep_tables::{Tables, Transaction};
 
@@ -57,6 +57,15 @@ pub(crate) fn start(
     Ok(Outcome::Done)
 }
 
+/// Fails if a job only runs at the times of its schedule.
+pub(crate) fn check_manual_run(service: &Service) -> Result<(), ControlError> {
+    if service.spec.schedule.as_ref().is_some_and(|schedule| schedule.triggers == Triggers::TimesOnly) {
+        let name = &service.spec.name;
+        return Err(ControlError::invalid(format!("job {name} only runs on its schedule: remove 'manual: false'")));
+    }
+    Ok(())
+}
+
 /// Starts run `number` of a scheduled job, which must be its next one.
 pub(crate) fn trigger(
     tables: &Tables,
@@ -70,6 +79,7 @@ pub(crate) fn trigger(
     let (Some(schedule), Some(job)) = (&service.spec.schedule, service.job_status) else {
         return Err(ControlError::invalid(format!("service {name} has no schedule: use 'skep start {name}'")));
     };
+    check_manual_run(&service)?;
     if service.stopped {
         return conflict(format!("job {name} is stopped: use 'skep start {name}' first"));
     }

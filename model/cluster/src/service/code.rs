@@ -7,7 +7,7 @@ use super::ServiceSpec;
 use crate::container::MountKind;
 
 impl ServiceSpec {
-    /// Returns this spec with the image, command, checks, variables, configs and target ports of `earlier`.
+    /// Returns this spec with the image, command, checks, hooks, variables, configs and target ports of `earlier`.
     #[must_use]
     pub fn with_code_of(&self, earlier: &Self) -> Self {
         let mut spec = self.with_targets_of(earlier);
@@ -27,6 +27,8 @@ impl ServiceSpec {
         // The earlier image may not know the present user.
         container.user.clone_from(&old.user);
         container.healthcheck.clone_from(&old.healthcheck);
+        container.extra.post_start.clone_from(&old.extra.post_start);
+        container.extra.pre_stop.clone_from(&old.extra.pre_stop);
         container.env.clone_from(&old.env);
         container.configs.clone_from(&old.configs);
 

@@ -1,15 +1,18 @@
-//! Validates the routes, the readiness check, the schedule, the scaling and the volume policies of a service against
-//! the rest of its spec.
+//! Validates the routes, the readiness check, the schedule, the scaling, the extra settings and the volume policies of
+//! a service against the rest of its spec.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::container::ExtraSettings;
+use crate::container::options::NamespaceMode;
 use crate::route::{Route, RouteSecret, drain_timeout};
+use crate::schedule::{Schedule, Triggers};
 use crate::service::EndpointMode;
 use crate::spec_error::ServiceSpecError;
 use crate::units::Nanos;
 use crate::volume_policy::{Retention, VolumePolicy};
-use crate::{ServiceMode, ServiceSpec, Timestamp};
+use crate::{ClusterVersion, ServiceMode, ServiceSpec, Timestamp};
 const ROUTES_MAX: usize = 1000;
 
 impl ServiceSpec {
@@ -69,7 +72,40 @@ impl ServiceSpec {
         if schedule.timeout.is_some_and(|timeout| timeout.0 <= 0) {
             return Err(ServiceSpecError::Invalid("the timeout of a schedule must be positive".into()));
         }
-        schedule.next_after(Timestamp::NEVER).map(drop)
+        match schedule.triggers {
+            Triggers::UsersOnly if schedule.cron.is_empty() => Ok(()),
+            Triggers::UsersOnly => Err(ServiceSpecError::Invalid("a manual job cannot have a cron expression".into())),
+            Triggers::TimesAndUsers | Triggers::TimesOnly => schedule.next_after(Timestamp::NEVER).map(drop),
+        }
+    }
+
+    pub(crate) fn validate_extra_settings(&self) -> Result<(), String> {
+        let task = &self.task_template;
+        let extra = &task.container.extra;
+        extra.validate()?;
+
+        let has_cpus = task.resources.limits.as_ref().is_some_and(|limits| !limits.nano_cpus.is_zero());
+        if has_cpus && (extra.limits.cpu_period_micros > 0 || extra.limits.cpu_quota_micros != 0) {
+            return Err("cpus cannot be combined with cpu_period or cpu_quota: remove one of them".to_owned());
+        }
+        if extra.options.uts_mode == NamespaceMode::Host && !task.container.hostname.is_empty() {
+            return Err("hostname cannot be combined with uts: host: remove one of them".to_owned());
+        }
+        match extra.namespace_providers().find(|&service| !task.colocated_with.contains(service)) {
+            Some(service) => Err(format!("a service that joins a namespace of {service} must run on its node")),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the lowest cluster version whose nodes apply all settings of this spec.
+    #[must_use]
+    pub fn needed_version(&self) -> ClusterVersion {
+        let has_extra_settings = *self.task_template.container.extra != ExtraSettings::default();
+        if has_extra_settings || self.schedule.as_ref().is_some_and(Schedule::has_compose_rules) {
+            ClusterVersion::COMPOSE_CONTAINERS
+        } else {
+            ClusterVersion::FIRST
+        }
     }
 
     pub(crate) fn validate_autoscale(&self) -> Result<(), String> {

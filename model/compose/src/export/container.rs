@@ -5,7 +5,7 @@ use skep_model::container::{AppArmorMode, ContainerSpec, HealthConfig, Privilege
 use skep_model::task::ResourceRequirements;
 use skep_model::units::{ByteSize, Nanos};
 
-use super::entry::{Entry, duration, optional_duration, own_labels, size};
+use crate::entry::{Entry, duration, optional_duration, own_labels, size};
 
 const STOP_GRACE_PERIOD_DEFAULT: Nanos = Nanos::from_secs(10);
 
@@ -20,20 +20,9 @@ pub(super) fn first_keys(container: &ContainerSpec) -> Entry {
     if container.command == [""] {
         entry.insert("entrypoint", Vec::<String>::new());
     } else {
-        entry.set("entrypoint", command(&container.command));
+        entry.set("entrypoint", Entry::command(&container.command));
     }
-    let mut environment = Entry::default();
-    for (name, value) in container.env.iter().filter_map(|variable| variable.split_once('=')) {
-        environment.insert(name, value);
-    }
-    entry.with("command", command(&container.args)).with("environment", environment)
-}
-
-/// Writes plain words as one line.
-fn command(words: &[String]) -> Value {
-    let is_plain =
-        |word: &String| !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_./=:,".contains(c));
-    if words.iter().all(is_plain) { words.join(" ").into() } else { words.into() }
+    entry.with("command", Entry::command(&container.args)).with("environment", Entry::environment(&container.env))
 }
 
 pub(super) fn add_other_keys(entry: &mut Entry, container: &ContainerSpec) {
@@ -60,6 +49,8 @@ pub(super) fn add_other_keys(entry: &mut Entry, container: &ContainerSpec) {
         oom_score_adj,
         privileged,
         devices,
+        // `extra_settings` writes those that are not part of `security_opt`.
+        extra,
         // `first_keys` writes these.
         image: _,
         command: _,
@@ -102,7 +93,14 @@ pub(super) fn add_other_keys(entry: &mut Entry, container: &ContainerSpec) {
     entry.set("privileged", privileged);
     entry.set("cap_add", short(&capability_add));
     entry.set("cap_drop", short(&capability_drop));
-    entry.set("security_opt", privileges.as_ref().map(security_options));
+    let mut security = Vec::from_iter(privileges.iter().flat_map(security_options).map(str::to_owned));
+    if !extra.options.apparmor.is_empty() {
+        security.push(format!("apparmor={}", extra.options.apparmor));
+    }
+    if extra.options.masked_paths.is_some_and(|paths| paths.is_empty()) {
+        security.push("systempaths=unconfined".to_owned());
+    }
+    entry.set("security_opt", security);
     let devices = devices.iter().map(|it| [&*it.path_on_host, &it.path_in_container, &it.cgroup_permissions].join(":"));
     entry.set("devices", devices.map(|text| text.trim_end_matches(':').to_owned()).collect::<Value>());
     entry.set("sysctls", Entry::of(&sysctls));

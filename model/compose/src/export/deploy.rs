@@ -10,7 +10,7 @@ use skep_model::task::{ResourceRequirements, RestartCondition, RestartPolicy};
 use skep_model::units::{NanoCpus, Nanos};
 use skep_model::{ServiceMode, ServiceSpec};
 
-use super::entry::{Entry, duration, optional_duration, own_labels, size};
+use crate::entry::{Entry, duration, optional_duration, own_labels, size};
 
 /// Docker's default for the delay before a restart, and for the time in which an update watches a task.
 const DELAY_DEFAULT: Nanos = Nanos::from_secs(5);

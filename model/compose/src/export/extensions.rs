@@ -4,9 +4,10 @@ use serde_json::Value;
 use skep_model::ServiceSpec;
 use skep_model::readiness::Probe;
 use skep_model::route::Route;
+use skep_model::schedule::{Schedule, Triggers};
 use skep_model::volume_policy::{BackupPolicy, Retention};
 
-use super::entry::{Entry, duration, optional_duration, size};
+use crate::entry::{Entry, duration, optional_duration, size};
 
 /// Returns an entry of `x-routes`. `secret` and `service` return the keys of a secret and of a service.
 pub(super) fn route(route: &Route, mut secret: impl FnMut(&str) -> String, service: impl Fn(&str) -> String) -> Value {
@@ -68,7 +69,9 @@ pub(super) fn route(route: &Route, mut secret: impl FnMut(&str) -> String, servi
 }
 
 pub(super) fn add_to_service(entry: &mut Entry, spec: &ServiceSpec) {
-    if let Some(schedule) = &spec.schedule {
+    if let Some(schedule) = spec.schedule.as_ref().filter(|schedule| schedule.has_compose_rules()) {
+        entry.set("triggers", triggers(schedule));
+    } else if let Some(schedule) = &spec.schedule {
         let settings = Entry::default()
             .with("timezone", &*schedule.time_zone)
             .with("overlap", schedule.overlap)
@@ -94,6 +97,30 @@ pub(super) fn add_to_service(entry: &mut Entry, spec: &ServiceSpec) {
         entry.set("x-ready", times.with("retries", check.retries));
     }
     entry.set("x-exclusive", spec.task_template.exclusive);
+}
+
+/// Returns the key `triggers` of an entry of `jobs`.
+fn triggers(schedule: &Schedule) -> Entry {
+    // Only `x-schedule` has a key for `overlap`.
+    let Schedule { cron, time_zone, timeout, triggers, skips_while_busy, skips_missed, overlap: _ } = schedule;
+    let settings = Entry::default()
+        .with("timezone", &**time_zone)
+        .with("concurrency", (!skips_while_busy).then_some("queue"))
+        .with("missed_fires", skips_missed.then_some("skip"));
+    let times: Value = if settings.is_empty() {
+        cron.as_str().into()
+    } else {
+        Entry::default().with("cron", &**cron).and(settings).into()
+    };
+
+    let mut entry = Entry::default();
+    if *triggers != Triggers::TimesAndUsers {
+        entry.insert("manual", *triggers == Triggers::UsersOnly);
+    }
+    if *triggers != Triggers::UsersOnly {
+        entry.insert("schedule", vec![times]);
+    }
+    entry.with("x-timeout", optional_duration(*timeout))
 }
 
 /// Adds the policies that the services have for a volume. `key` returns the key of a service.

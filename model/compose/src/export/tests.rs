@@ -85,6 +85,39 @@ services:
       restart_policy: {condition: on-failure, max_attempts: 2}
       update_config: {parallelism: 0, order: start-first, failure_action: rollback, max_failure_ratio: 0.1}
   worker: {image: app, x-autoscale: {min: 1, max: 3, requests: 10}, x-routes: ["w.test:80"]}
+  limited:
+    image: app
+    runtime: runsc
+    domainname: shop.test
+    umask: "027"
+    pid: service:worker
+    ipc: shareable
+    uts: host
+    cgroup: host
+    cgroup_parent: own.slice
+    userns_mode: host
+    device_cgroup_rules: ["c 1:3 r"]
+    annotations: {a: b}
+    security_opt: [apparmor=own, systempaths=unconfined, no-new-privileges]
+    cpu_shares: 512
+    cpu_period: 50000
+    cpu_quota: 5000
+    cpuset: "0"
+    oom_kill_disable: true
+    blkio_config:
+      weight: 300
+      weight_device: [{path: /dev/sda, weight: 20}]
+      device_read_iops: [{path: /dev/sda, rate: 5}]
+    tmpfs: ["/run:size=1m,mode=700,exec,uid=5"]
+    volumes: [{type: bind, source: /mnt, target: /mnt, bind: {recursive: disabled}}]
+    networks: {proxy: {use_service_name_alias: false}}
+    pre_start: [{command: migrate}]
+    post_start: [{command: [a, b c], user: root, working_dir: /a, environment: {A: b}, privileged: true}]
+    pre_stop: [{command: flush}]
+jobs:
+  dump: {image: app, triggers: {manual: true, x-timeout: 1h}}
+  hourly: {image: app, triggers: {schedule: ["@hourly"]}}
+  mail: {image: app, triggers: {manual: false, schedule: [{cron: "@daily", concurrency: queue, missed_fires: skip}]}}
 networks: {back: {internal: true}, proxy: {external: true}}
 secrets: {key: {external: true, name: shop_key}, shared: {external: true}}
 volumes:
@@ -97,7 +130,7 @@ volumes:
     let second = read(&text);
     assert_eq!(first.networks, second.networks, "{text}");
     assert_eq!(first.services.len(), second.services.len());
-    for (before, after) in first.services.iter().zip(&second.services) {
-        assert_eq!(before, after, "{text}");
+    for before in &first.services {
+        assert_eq!(Some(before), second.services.iter().find(|after| after.name == before.name), "{text}");
     }
 }

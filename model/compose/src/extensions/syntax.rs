@@ -43,7 +43,7 @@ keys! {
         ///     x-schedule: { cron: "0 8 * * MON", timezone: Europe/Berlin, timeout: 30m }
         /// ```
         ///
-        /// See [Schedule a job](../guide/jobs.md).
+        /// Compose's own section `jobs` does the same, but not in a stack. See [Schedule a job](../guide/jobs.md).
         schedule as "x-schedule": Option<Located<Form<String, ScheduleKeys>>>,
         /// Lets the number of replicas follow the load.
         ///

@@ -205,7 +205,9 @@ impl ComposeSources {
         found.extend(included);
 
         let secrets = members(&content, "secrets", "file");
-        for setting in members(&content, "services", "env_file").chain(secrets) {
+        for setting in
+            members(&content, "services", "env_file").chain(members(&content, "jobs", "env_file")).chain(secrets)
+        {
             let items = if let YamlValue::List(items) = &setting.kind { items.clone() } else { vec![setting.clone()] };
             for item in items {
                 let mut node = item.map().and_then(|keys| keys.get("path")).unwrap_or(&item).clone();

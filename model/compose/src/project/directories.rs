@@ -16,11 +16,11 @@ use crate::scope::ComposeContext;
 use crate::service::ComposeService;
 use crate::volume_policies;
 
-/// Returns the bind mounts of a service that a volume can replace: those in the project without further options.
+/// Returns the bind mounts of a service that a volume can replace: those in the project without a propagation.
 fn plain_binds(service: &ComposeService) -> impl Iterator<Item = (&LocalBindMount, &Mount)> {
     service.local_binds.iter().filter(|bind| bind.is_in_project).filter_map(|bind| {
         let mount = service.mounts().iter().find(|mount| mount.target == bind.target)?;
-        (mount.kind == MountKind::Bind && mount.bind_options.is_none()).then_some((bind, mount))
+        (mount.kind == MountKind::Bind && !mount.has_propagation()).then_some((bind, mount))
     })
 }
 

@@ -111,7 +111,7 @@ impl BuildOrder {
             options.limits.pids = PREVIEW_PROCESSES_MAX;
         }
         // If systemd manages the cgroup, it only keeps a weight that it was given at the start.
-        options.limits.cpu_shares = CPU_SHARES_MIN;
+        options.limits.cgroup.cpu_shares = CPU_SHARES_MIN;
         options.limits.memory_bytes = if wanted > 0 { wanted.min(allowed) } else { allowed };
         // Swapping would keep the disk busy.
         options.limits.memory_swap_bytes = options.limits.memory_bytes;

@@ -133,7 +133,7 @@ pub(crate) async fn update(
     }
     let mut limits = limits::updated(&request, &container.config.limits)?;
     if version.is_none_or(|Extension(RequestedVersion(minor))| minor >= CHANGES_DEVICES_SINCE) {
-        limits.block = limits::block_limits(&request, &limits.block)?;
+        limits.cgroup.block = limits::block_limits(&request, &limits.cgroup.block)?;
     }
     state.engine.containers().update(&container.id, limits, restart).await?;
     Ok(Json(UpdateResponse::default()))

@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 use skep_api_types::container::{ContainerConfig, CreateRequest, HostConfig};
 use skep_http::ApiError;
 use skep_model::container::HealthConfig;
+use skep_model::container::options::UMASK_MAX;
 
 /// The values of `oom_score_adj` that the kernel accepts.
 const OOM_SCORES: RangeInclusive<i64> = -1000..=1000;
@@ -44,6 +45,12 @@ pub(super) fn check(CreateRequest { config, host }: &CreateRequest) -> Result<()
     }
     if host.annotations.contains_key("") {
         return reject("invalid Annotations: the empty string is not permitted as an annotation key");
+    }
+    if let Some(rule) = host.device_cgroup_rules.iter().find(|rule| !skep_engine::is_device_rule(rule)) {
+        return reject(format!("invalid device cgroup rule {rule:?}: expected a rule such as 'c 10:200 rwm'"));
+    }
+    if let Some(umask) = host.umask.filter(|&umask| umask > UMASK_MAX) {
+        return reject(format!("invalid umask {umask:o}: must be from 0 to 777"));
     }
     config.healthcheck.as_ref().map_or(Ok(()), check_health)?;
     check_networks(config, host)
@@ -107,6 +114,7 @@ mod tests {
         check(r#"{"WorkingDir":"here"}"#, "absolute");
         check(r#"{"HostConfig":{"CapDrop":["CHPASS"]}}"#, "CHPASS");
         check(r#"{"HostConfig":{"OomScoreAdj":1001}}"#, "1001");
+        check(r#"{"HostConfig":{"Umask":512}}"#, "invalid umask 1000");
         check(r#"{"HostConfig":{"ShmSize":-1}}"#, "SHM size");
         check(r#"{"Hostname":"h","HostConfig":{"NetworkMode":"container:a"}}"#, "hostname and the network mode");
         check(r#"{"HostConfig":{"NetworkMode":"container:a","Dns":["1.1.1.1"]}}"#, "dns and the network mode");

@@ -13,8 +13,8 @@ use skep_api_types::container as api;
 use skep_api_types::container::{CreateRequest, CreateResponse, HostConfig, HostSettings};
 use skep_config::ContainerSettings;
 use skep_engine::{
-    ContainerConfig, HOST_GATEWAY, MountSource, NetworkMode, RemoveOptions, RequestedSettings, RestartPolicy,
-    UNLIMITED_STOP_TIMEOUT, has_cgroups_v2,
+    ContainerConfig, ContainerOptions, HOST_GATEWAY, MountSource, NetworkMode, RemoveOptions, RequestedSettings,
+    RestartPolicy, UNLIMITED_STOP_TIMEOUT, has_cgroups_v2,
 };
 use skep_http::json::{JsonBody, parse};
 use skep_http::query::Query;
@@ -185,10 +185,10 @@ async fn container_config(
     }
     NamespaceModes {
         network: config.network,
-        pid: config.pid_mode,
-        ipc: config.ipc_mode,
-        shared_memory: config.shared_memory,
-        uts: config.uts_mode,
+        pid: config.options.pid_mode,
+        ipc: config.options.ipc_mode,
+        shared_memory: config.options.shared_memory,
+        uts: config.options.uts_mode,
     } = modes;
     config.runtime = state.config.runtime(&host.runtime).map_err(ApiError::bad_request)?;
     if config.network == NetworkMode::Bridge {
@@ -233,7 +233,7 @@ struct Defaults<'a> {
     host_ip: Option<IpAddr>,
 }
 
-/// Converts a request to the engine's configuration, without its networks and namespaces.
+/// Converts a request to the engine's configuration, without its networks and shared namespaces.
 fn convert(
     request: &CreateRequest,
     name: &str,
@@ -257,11 +257,12 @@ fn convert(
         no_new_privileges: security.no_new_privileges,
         seccomp: security.seccomp,
         seccomp_profile: security.profile,
-        apparmor: security.apparmor,
-        cgroup_mode: cgroup_mode(&host.cgroupns_mode, host.privileged, default.uses_host_cgroupns)?,
+        options: ContainerOptions {
+            cgroup_mode: cgroup_mode(&host.cgroupns_mode, host.privileged, default.uses_host_cgroupns)?,
+            ..host.options(&config)
+        },
         devices: host.devices.into_iter().map(devices::device).collect::<Result<_, _>>()?,
         cdi_devices: devices::named(host.device_requests)?,
-        device_rules: devices::rules(host.device_cgroup_rules)?,
         stop_timeout: config.stop_timeout.map(stop_timeout),
         health: health_check(config.healthcheck.as_ref(), image_check),
         hosts: host.extra_hosts.iter().map(|text| extra_host(text)).collect::<Result<_, _>>()?,
@@ -274,7 +275,6 @@ fn convert(
         working_dir: config.working_dir,
         user: config.user,
         hostname: config.hostname,
-        domainname: config.domainname,
         labels: config.labels,
         stop_signal: config.stop_signal,
         tty: config.tty,
@@ -283,15 +283,10 @@ fn convert(
         groups: host.group_add,
         init: host.init,
         read_only: host.readonly_rootfs,
-        host_users: host.userns_mode == "host",
         privileged: host.privileged,
         cap_add: host.cap_add,
         cap_drop: host.cap_drop,
-        annotations: host.annotations,
-        masked_paths: host.masked_paths,
-        read_only_paths: host.readonly_paths,
         shm_size_bytes: host.shm_size,
-        cgroup_parent: host.cgroup_parent,
         sysctls: host.sysctls,
         ulimits: host.ulimits,
         oom_score_adj: host.oom_score_adj,

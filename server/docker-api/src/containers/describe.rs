@@ -131,7 +131,7 @@ fn container_config(engine: &Engine, container: &ContainerDetails) -> api::Conta
     api::ContainerConfig {
         image: familiar(&config.image).to_owned(),
         hostname: config.hostname.clone(),
-        domainname: config.domainname.clone(),
+        domainname: config.options.domainname.clone(),
         user: config.user.clone(),
         env: config.env.clone(),
         cmd: config.args.clone(),
@@ -223,11 +223,15 @@ fn host_config(engine: &Engine, container: &ContainerDetails) -> HostConfig {
             ..HostConfig::default()
         },
     };
+    if config.requested.is_none() {
+        host.set_options(&config.options);
+    }
     limits::describe(&config.limits, &mut host);
     if host.ipc_mode.is_empty() {
         "private".clone_into(&mut host.ipc_mode);
     }
-    for (text, mode) in [(&mut host.pid_mode, &config.pid_mode), (&mut host.ipc_mode, &config.ipc_mode)] {
+    for (text, mode) in [(&mut host.pid_mode, &config.options.pid_mode), (&mut host.ipc_mode, &config.options.ipc_mode)]
+    {
         if let NamespaceMode::Container(id) = mode {
             *text = format!("container:{id}");
         }
@@ -247,7 +251,7 @@ fn host_config(engine: &Engine, container: &ContainerDetails) -> HostConfig {
         shm_size: config.shm_size_bytes(),
         masked_paths: config.masked_paths(),
         readonly_paths: config.read_only_paths(),
-        cgroupns_mode: if config.cgroup_mode == NamespaceMode::Host { "host" } else { "private" }.to_owned(),
+        cgroupns_mode: if config.options.cgroup_mode == NamespaceMode::Host { "host" } else { "private" }.to_owned(),
         log_config: api::LogConfig {
             driver: config.log.driver.as_str().to_owned(),
             config: config.log.options.clone(),

@@ -1,10 +1,10 @@
-//! Devices of a container: by path, by cgroup rule, and by CDI name.
+//! Devices of a container: by path, and by CDI name.
 
 use std::path::Path;
 use std::sync::Mutex;
 
 use skep_api_types::container::{DeviceMapping, DeviceRequest};
-use skep_engine::{ContainerConfig, ContainerState, Engine, HostDevice, contains_device, is_cdi_name, is_device_rule};
+use skep_engine::{ContainerConfig, ContainerState, Engine, HostDevice, contains_device, is_cdi_name};
 use skep_http::ApiError;
 use skep_model::device;
 
@@ -69,13 +69,4 @@ fn choose(engine: &Engine, requested: Vec<String>) -> Result<Vec<String>, ApiErr
             device::HOW_TO_DESCRIBE,
         ))
     })
-}
-
-pub(super) fn rules(rules: Vec<String>) -> Result<Vec<String>, ApiError> {
-    match rules.iter().find(|rule| !is_device_rule(rule)) {
-        Some(rule) => Err(ApiError::bad_request(format!(
-            "invalid device cgroup rule {rule:?}: expected a rule such as 'c 10:200 rwm'"
-        ))),
-        None => Ok(rules),
-    }
 }

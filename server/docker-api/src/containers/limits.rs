@@ -1,16 +1,12 @@
 //! Resource limits of containers.
 
-use std::ops::RangeInclusive;
-
 use skep_api_types::container::{HostConfig, ThrottleDevice, WeightDevice};
-use skep_engine::{BlockIoLimit, BlockIoLimitKind, ResourceLimits, block_device};
+use skep_engine::{BlockIoLimit, BlockIoLimitKind, CgroupLimits, ResourceLimits, block_device};
 use skep_http::ApiError;
+use skep_model::container::options::{CPU_PERIOD_MICROS, CPU_QUOTA_MICROS_MIN, CPU_SHARES, parse_cpuset};
 
 use super::checks::reject;
 
-const CPU_SHARES: RangeInclusive<i64> = 2..=262_144;
-const CPU_PERIOD_MICROS: RangeInclusive<i64> = 1000..=1_000_000;
-const CPU_QUOTA_MICROS_MIN: i64 = 1000;
 const MEMORY_MIN: i64 = 6 << 20;
 
 /// Returns the resource limits of a request.
@@ -18,19 +14,12 @@ pub(super) fn limits(host: &HostConfig) -> Result<ResourceLimits, ApiError> {
     check(host)?;
     Ok(ResourceLimits {
         nano_cpus: host.nano_cpus,
-        cpu_shares: host.cpu_shares.unsigned_abs(),
         memory_bytes: host.memory,
         memory_reservation_bytes: host.memory_reservation,
         memory_swap_bytes: host.memory_swap,
         memory_swappiness: host.memory_swappiness.and_then(|value| u64::try_from(value).ok()),
-        oom_kill_disable: host.oom_kill_disable,
         pids: host.pids_limit.unwrap_or(0).max(0),
-        cpu_period_micros: host.cpu_period.unsigned_abs(),
-        cpu_quota_micros: host.cpu_quota,
-        cpuset_cpus: host.cpuset_cpus.clone(),
-        cpuset_mems: host.cpuset_mems.clone(),
-        blkio_weight: host.blkio_weight,
-        block: block_limits(host, &[])?,
+        cgroup: CgroupLimits { block: block_limits(host, &[])?, ..host.cgroup_limits() },
     })
 }
 
@@ -71,19 +60,19 @@ pub(super) fn block_limits(host: &HostConfig, before: &[BlockIoLimit]) -> Result
 /// Sets the resource limits in a description of a container.
 pub(super) fn describe(limits: &ResourceLimits, host: &mut HostConfig) {
     host.nano_cpus = limits.nano_cpus;
-    host.cpu_shares = limits.cpu_shares.cast_signed();
-    host.cpu_period = limits.cpu_period_micros.cast_signed();
-    host.cpu_quota = limits.cpu_quota_micros;
-    host.cpuset_cpus.clone_from(&limits.cpuset_cpus);
-    host.cpuset_mems.clone_from(&limits.cpuset_mems);
+    host.cpu_shares = limits.cgroup.cpu_shares.cast_signed();
+    host.cpu_period = limits.cgroup.cpu_period_micros.cast_signed();
+    host.cpu_quota = limits.cgroup.cpu_quota_micros;
+    host.cpuset_cpus.clone_from(&limits.cgroup.cpuset_cpus);
+    host.cpuset_mems.clone_from(&limits.cgroup.cpuset_mems);
     host.memory = limits.memory_bytes;
     host.memory_reservation = limits.memory_reservation_bytes;
     host.memory_swap = limits.memory_and_swap_bytes();
     host.memory_swappiness = limits.memory_swappiness.map(u64::cast_signed);
-    host.oom_kill_disable = limits.oom_kill_disable;
+    host.oom_kill_disable = limits.cgroup.oom_kill_disable;
     host.pids_limit = Some(limits.pids).filter(|&pids| pids != 0);
-    host.blkio_weight = limits.blkio_weight;
-    let of_kind = |kind: BlockIoLimitKind| limits.block.iter().filter(move |limit| limit.kind == kind);
+    host.blkio_weight = limits.cgroup.blkio_weight;
+    let of_kind = |kind: BlockIoLimitKind| limits.cgroup.block.iter().filter(move |limit| limit.kind == kind);
     let weight = |limit: &BlockIoLimit| WeightDevice {
         path: limit.path.clone(),
         weight: u16::try_from(limit.amount).unwrap_or(u16::MAX),
@@ -107,11 +96,11 @@ pub(super) fn updated(request: &HostConfig, current: &ResourceLimits) -> Result<
     check_conflicts(request, current)?;
     let desired = HostConfig {
         nano_cpus: pick(request.nano_cpus, current.nano_cpus),
-        cpu_shares: pick(request.cpu_shares, current.cpu_shares.cast_signed()),
-        cpu_period: pick(request.cpu_period, current.cpu_period_micros.cast_signed()),
-        cpu_quota: pick(request.cpu_quota, current.cpu_quota_micros),
-        cpuset_cpus: pick(request.cpuset_cpus.clone(), current.cpuset_cpus.clone()),
-        cpuset_mems: pick(request.cpuset_mems.clone(), current.cpuset_mems.clone()),
+        cpu_shares: pick(request.cpu_shares, current.cgroup.cpu_shares.cast_signed()),
+        cpu_period: pick(request.cpu_period, current.cgroup.cpu_period_micros.cast_signed()),
+        cpu_quota: pick(request.cpu_quota, current.cgroup.cpu_quota_micros),
+        cpuset_cpus: pick(request.cpuset_cpus.clone(), current.cgroup.cpuset_cpus.clone()),
+        cpuset_mems: pick(request.cpuset_mems.clone(), current.cgroup.cpuset_mems.clone()),
         memory: pick(request.memory, current.memory_bytes),
         memory_reservation: pick(request.memory_reservation, current.memory_reservation_bytes),
         memory_swap: pick(request.memory_swap, current.memory_swap_bytes),
@@ -119,20 +108,22 @@ pub(super) fn updated(request: &HostConfig, current: &ResourceLimits) -> Result<
             request.memory_swappiness.filter(|&value| value != 0),
             current.memory_swappiness.map(u64::cast_signed),
         ),
-        oom_kill_disable: request.oom_kill_disable || current.oom_kill_disable,
+        oom_kill_disable: request.oom_kill_disable || current.cgroup.oom_kill_disable,
         pids_limit: request.pids_limit.or(Some(current.pids)),
-        blkio_weight: pick(request.blkio_weight, current.blkio_weight),
+        blkio_weight: pick(request.blkio_weight, current.cgroup.blkio_weight),
         ..HostConfig::default()
     };
-    Ok(ResourceLimits { block: current.block.clone(), ..limits(&desired)? })
+    let mut updated = limits(&desired)?;
+    updated.cgroup.block.clone_from(&current.cgroup.block);
+    Ok(updated)
 }
 
 /// Returns an error if the request would combine a number of CPUs with a CPU period or quota. The limits are
 /// alternatives.
 fn check_conflicts(request: &HostConfig, current: &ResourceLimits) -> Result<(), ApiError> {
     let conflicts = [
-        (request.nano_cpus > 0 && current.cpu_period_micros > 0, "Nano CPUs", "CPU Period"),
-        (request.nano_cpus > 0 && current.cpu_quota_micros > 0, "Nano CPUs", "CPU Quota"),
+        (request.nano_cpus > 0 && current.cgroup.cpu_period_micros > 0, "Nano CPUs", "CPU Period"),
+        (request.nano_cpus > 0 && current.cgroup.cpu_quota_micros > 0, "Nano CPUs", "CPU Quota"),
         (request.cpu_period > 0 && current.nano_cpus > 0, "CPU Period", "NanoCPUs"),
         (request.cpu_quota > 0 && current.nano_cpus > 0, "CPU Quota", "NanoCPUs"),
     ];
@@ -188,16 +179,16 @@ fn check_cpus(host: &HostConfig) -> Result<(), ApiError> {
             return reject(format!("Conflicting options: Nano CPUs and {what} cannot both be set"));
         }
     }
-    if host.cpu_shares != 0 && !CPU_SHARES.contains(&host.cpu_shares) {
+    if host.cpu_shares != 0 && !CPU_SHARES.contains(&host.cpu_shares.cast_unsigned()) {
         let least = CPU_SHARES.start();
         let most = CPU_SHARES.end();
-        return reject(if host.cpu_shares < *least {
+        return reject(if host.cpu_shares < least.cast_signed() {
             format!("The minimum allowed cpu-shares is {least}")
         } else {
             format!("The maximum allowed cpu-shares is {most}")
         });
     }
-    if host.cpu_period != 0 && !CPU_PERIOD_MICROS.contains(&host.cpu_period) {
+    if host.cpu_period != 0 && !CPU_PERIOD_MICROS.contains(&host.cpu_period.cast_unsigned()) {
         return reject("CPU cfs period can not be less than 1ms (i.e. 1000) or larger than 1s (i.e. 1000000)");
     }
     if host.cpu_quota > 0 && host.cpu_quota < CPU_QUOTA_MICROS_MIN {
@@ -213,12 +204,12 @@ fn check_set(name: &str, text: &str, allowed: &str, what: &str) -> Result<(), Ap
     if text.is_empty() {
         return Ok(());
     }
-    let Some(desired) = numbers(text) else {
+    let Some(desired) = parse_cpuset(text) else {
         return reject(format!("Invalid value {text} for cpuset {name}: use numbers and ranges such as 0-2,4"));
     };
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let available = status.lines().find_map(|line| line.strip_prefix(allowed)).unwrap_or_default().trim();
-    match numbers(available) {
+    match parse_cpuset(available) {
         Some(existing) if desired.iter().any(|number| !existing.contains(number)) => {
             reject(format!("Requested {what} are not available - requested {text}, available: {available}"))
         }
@@ -226,22 +217,6 @@ fn check_set(name: &str, text: &str, allowed: &str, what: &str) -> Result<(), Ap
         // container starts.
         _ => Ok(()),
     }
-}
-
-/// The exclusive upper bound for CPU and memory node numbers in a cpuset.
-const NUMBERS_MAX: u32 = 8192;
-
-fn numbers(text: &str) -> Option<std::collections::BTreeSet<u32>> {
-    let mut all = std::collections::BTreeSet::new();
-    for part in text.split(',') {
-        let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let (first, last): (u32, u32) = (first.parse().ok()?, last.parse().ok()?);
-        if first > last || last >= NUMBERS_MAX {
-            return None;
-        }
-        all.extend(first..=last);
-    }
-    Some(all)
 }
 
 #[cfg(test)]

@@ -13,13 +13,10 @@ pub(super) struct Security {
     /// A custom seccomp profile in the format of the OCI runtime spec. Null for the default
     /// profile.
     pub(super) profile: Value,
-    /// The AppArmor profile. Empty for the default profile.
-    pub(super) apparmor: String,
 }
 
 pub(super) fn read(options: &[String]) -> Result<Security, ApiError> {
-    let mut security =
-        Security { no_new_privileges: None, seccomp: true, profile: Value::Null, apparmor: String::new() };
+    let mut security = Security { no_new_privileges: None, seccomp: true, profile: Value::Null };
     for option in options {
         let (key, value) = option.split_once(['=', ':']).unwrap_or((option, ""));
         match (key, value) {
@@ -34,10 +31,7 @@ pub(super) fn read(options: &[String]) -> Result<Security, ApiError> {
                 security.profile = skep_engine::seccomp_profile(&profile)
                     .map_err(|error| ApiError::bad_request(format!("cannot use the seccomp profile: {error}")))?;
             }
-            ("apparmor", name) => {
-                skep_engine::check_apparmor(name).map_err(ApiError::bad_request)?;
-                security.apparmor = name.to_owned();
-            }
+            ("apparmor", name) => skep_engine::check_apparmor(name).map_err(ApiError::bad_request)?,
             _ => return Err(ApiError::bad_request(format!("invalid --security-opt: {option:?}"))),
         }
     }

@@ -64,7 +64,10 @@ pub(crate) fn summary(
         labels: config.labels.clone(),
         state: container.state.as_str().to_owned(),
         status: status_text(&container.state),
-        host_config: HostConfigSummary { network_mode: network_mode(config), annotations: config.annotations.clone() },
+        host_config: HostConfigSummary {
+            network_mode: network_mode(config),
+            annotations: config.options.annotations.clone(),
+        },
         network_settings: NetworkSettingsSummary { networks: networks(engine, container).into_iter().collect() },
         mounts: mounts(engine, container),
         health,

@@ -23,23 +23,31 @@ const IMAGE_LABEL: &str = "com.docker.stack.image";
 /// The text in place of a value that may be a password.
 const HIDDEN: &str = "(hidden)";
 /// The beginnings of the names of settings whose texts are shown. Numbers and flags always are.
-const HARMLESS_TEXTS: [&str; 18] = [
+const HARMLESS_TEXTS: [&str; 26] = [
+    "blkio_config",
     "capability_",
+    "cgroup",
+    "cpu",
     "depends_on",
     "deploy.endpoint_mode",
     "deploy.labels.skep.",
     "deploy.placement.",
     "deploy.resources.",
     "deploy.restart_policy.",
+    "domainname",
     "groups",
     "image",
+    "ipc",
     "logging.name",
+    "pid",
     "rollback_config.",
+    "runtime",
     "schedule.",
     "stop_signal",
     "ulimits",
     "update_config.",
     "user",
+    "uts",
     "working_dir",
     "x-routes.",
 ];
@@ -48,11 +56,21 @@ const DURATION_ENDINGS: [&str; 6] = ["timeout", "interval", "period", "delay", "
 /// Number of characters that are shown of a digest or an id.
 const SHORT_LEN: usize = 12;
 /// Names of the Engine API, each with its name in Compose files. Other names are converted to snake case.
-const COMPOSE_NAMES: [(&str, &str); 15] = [
+const COMPOSE_NAMES: [(&str, &str); 25] = [
     ("task_template.container_spec.args", "command"),
     ("task_template.container_spec.command", "entrypoint"),
     ("task_template.container_spec.dir", "working_dir"),
     ("task_template.container_spec.hosts", "extra_hosts"),
+    ("task_template.container_spec.extra.limits.block", "blkio_config"),
+    ("task_template.container_spec.extra.limits.cpu_quota_micros", "cpu_quota"),
+    ("task_template.container_spec.extra.limits.", ""),
+    ("task_template.container_spec.extra.options.cgroup_mode", "cgroup"),
+    ("task_template.container_spec.extra.options.ipc_mode", "ipc"),
+    ("task_template.container_spec.extra.options.pid_mode", "pid"),
+    ("task_template.container_spec.extra.options.shared_memory", "ipc.shared_memory"),
+    ("task_template.container_spec.extra.options.uts_mode", "uts"),
+    ("task_template.container_spec.extra.options.", ""),
+    ("task_template.container_spec.extra.", ""),
     ("task_template.container_spec.", ""),
     ("task_template.log_driver", "logging"),
     ("task_template.exclusive", "x-exclusive"),
@@ -256,7 +274,7 @@ fn flatten(all: &mut Settings, path: &str, value: &Value) {
         return add(all, name, text);
     };
     // The keys of these maps are the user's.
-    let is_map = ["labels", "options", "sysctls"].iter().any(|name| path.ends_with(name));
+    let is_map = ["annotations", "labels", "options", "sysctls"].iter().any(|name| path.ends_with(name));
     for (key, member) in members {
         let key = if is_map { key.clone() } else { snake_case(key) };
         flatten(all, &if path.is_empty() { key } else { format!("{path}.{key}") }, member);

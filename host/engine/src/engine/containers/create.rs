@@ -38,7 +38,7 @@ impl Containers {
     fn check(&self, config: &ContainerConfig) -> Result<(), String> {
         config.mounts.iter().try_for_each(targets::check)?;
         config.payloads.iter().try_for_each(|payload| targets::check_file(&payload.target))?;
-        match config.cgroup_parent.as_str() {
+        match config.options.cgroup_parent.as_str() {
             "" => Ok(()),
             parent => self.config.cgroup_driver.check_parent(parent),
         }
@@ -127,7 +127,7 @@ impl Containers {
                 self.table.find(id).map_or_else(|_| String::new(), |peer| peer.config().hostname.clone())
             }
             NetworkMode::Host => sys::host_name(),
-            _ if config.uts_mode == NamespaceMode::Host => sys::host_name(),
+            _ if config.options.uts_mode == NamespaceMode::Host => sys::host_name(),
             _ => String::new(),
         }
     }
@@ -143,12 +143,12 @@ impl Containers {
     /// Fails if the container would get a mapping but has an incompatible setting, such as
     /// `--privileged`.
     fn choose_id_map(&self, config: &ContainerConfig) -> Result<Option<IdMap>, EngineError> {
-        let Some(map) = self.config.id_map.as_ref().filter(|_| !config.host_users) else { return Ok(None) };
+        let Some(map) = self.config.id_map.as_ref().filter(|_| !config.options.host_users) else { return Ok(None) };
         let reason = if config.privileged {
             "privileged mode is incompatible with user namespaces: use --userns=host"
         } else if config.network == NetworkMode::Host {
             "cannot share the host's network namespace when user namespaces are enabled: use --userns=host"
-        } else if config.pid_mode == NamespaceMode::Host {
+        } else if config.options.pid_mode == NamespaceMode::Host {
             "cannot share the host PID namespace when user namespaces are enabled: use --userns=host"
         } else {
             return Ok(Some(map.clone()));

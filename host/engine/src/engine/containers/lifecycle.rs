@@ -106,7 +106,7 @@ impl Containers {
         if matches!(container.state(), ContainerState::Running(_)) || !container.should_run() {
             return Ok(());
         }
-        let _joining = match container.config().pid_mode {
+        let _joining = match container.config().options.pid_mode {
             NamespaceMode::Container(_) => Some(self.table.pid_namespace_join.lock().await),
             NamespaceMode::Private | NamespaceMode::Host => None,
         };

@@ -120,12 +120,15 @@ fn check_attachment(tables: &Tables, own: Owner, used: &NetworkAttachmentConfig)
 fn check_container(tables: &Tables, own: Owner, container: &ContainerSpec) -> Result<(), String> {
     #[rustfmt::skip]
     let ContainerSpec {
-        privileged, devices, capability_add, privileges, ulimits, oom_score_adj, mounts, secrets, configs,
+        privileged, devices, capability_add, privileges, ulimits, oom_score_adj, mounts, secrets, configs, extra,
         image: _, registry_auth: _, labels: _, command: _, args: _, hostname: _, env: _, dir: _, user: _,
         groups: _, init: _, tty: _, open_stdin: _, read_only: _, stop_signal: _, stop_grace_period: _,
         healthcheck: _, hosts: _, dns: _, isolation: _, sysctls: _, capability_drop: _,
     } = container;
     refuse_if(*privileged, "is privileged")?;
+    if let Some(setting) = extra.trusted_setting() {
+        return Err(format!("has {setting}"));
+    }
     refuse_if(!devices.is_empty(), "uses devices of the host")?;
     refuse_if(!capability_add.is_empty(), "adds capabilities")?;
     let rest = privileges.clone().map(|privileges| Privileges { no_new_privileges: None, ..privileges });

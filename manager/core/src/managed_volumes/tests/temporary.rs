@@ -38,6 +38,8 @@ fn shop() -> Lab {
         ..Mount::default()
     });
     container.privileged = true;
+    container.extra.runtime = "runsc".into();
+    container.extra.options.umask = Some(0o077);
     let file = FileTarget { name: "word".into(), ..FileTarget::default() };
     container.secrets.push(SecretReference { file, secret_id, secret_name: "word".into() });
 
@@ -104,6 +106,8 @@ fn copy_is_isolated_and_leaves_nothing_behind() {
     let [db, web] = services[..] else { panic!("{services:#?}") };
     assert_eq!(web.spec.depends_on, after(&db.spec.name, DependencyCondition::ServiceHealthy));
     assert!(tables.is_confined(db.owner) && web.endpoint.ports.is_empty());
+    let extra = &db.spec.task_template.container.extra;
+    assert!(extra.runtime.is_empty() && extra.options.umask == Some(0o077), "{extra:?}");
     let network = &db.spec.task_template.networks[0];
     assert!(
         network.aliases == ["shop_db"] && tables.networks.get(network.target.parse().unwrap()).unwrap().spec.internal

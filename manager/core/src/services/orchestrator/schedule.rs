@@ -90,8 +90,17 @@ fn start_due_run(plan: &mut ServicePlan, schedule: &Schedule, cluster: &ClusterS
             if !status.has_room(schedule) || (is_busy && !schedule.overlap) {
                 return;
             }
-            Arc::make_mut(&mut plan.service).begin_run(Some(due), now);
-            if now.since(due) > CATCH_UP_MAX { now } else { due }
+            let is_late = now.since(due) > CATCH_UP_MAX;
+            let busy_until = status.runs.iter().filter_map(|run| run.ended_at).max().filter(|&end| end > due);
+            match busy_until {
+                // The run is only left out now, so that a run that hangs still makes the job overdue.
+                Some(end) if schedule.skips_while_busy => end,
+                None if is_late && schedule.skips_missed => now,
+                Some(_) | None => {
+                    Arc::make_mut(&mut plan.service).begin_run(Some(due), now);
+                    if is_late { now } else { due }
+                }
+            }
         }
     };
     let next_run = schedule.next_after(done_until).ok();

@@ -155,6 +155,47 @@ fn missed_runs_are_made_up_once_unless_the_job_was_stopped() {
 }
 
 #[test]
+fn job_can_leave_out_the_runs_that_are_missed_or_that_had_to_wait() {
+    let mut world = scheduled(false);
+    world.change(|service| {
+        let schedule = service.spec.schedule.as_mut().unwrap();
+        schedule.skips_missed = true;
+        schedule.skips_while_busy = true;
+        schedule.timeout = Some(Nanos::from_secs(15 * 60));
+    });
+    world.now = world.now.plus(60 * MINUTE);
+    world.settle();
+    assert_eq!(states(&world), []);
+
+    // The first run is due in four minutes. It ends at its timeout, five minutes after the second one was due.
+    world.pass(21 * MINUTE);
+    assert_eq!(states(&world), [RunState::Failed]);
+    world.pass(4 * MINUTE);
+    assert_eq!(states(&world), [RunState::Failed, RunState::Active]);
+}
+
+#[test]
+fn job_only_runs_on_its_triggers() {
+    use skep_model::schedule::Triggers;
+    for (triggers, cron, by_time, by_user) in
+        [(Triggers::UsersOnly, "", false, true), (Triggers::TimesOnly, "*/10 * * * *", true, false)]
+    {
+        let schedule = Some(Schedule { cron: cron.into(), triggers, ..Schedule::default() });
+        let mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 };
+        let mut world = World::new(1, ServiceSpec { schedule, mode, ..spec() });
+        world.outcome = |_| TaskState::Complete;
+        world.settle();
+        world.pass(11 * MINUTE);
+        assert_eq!(!states(&world).is_empty(), by_time, "{triggers:?}");
+
+        let id = world.service().id;
+        let number = world.service().job_status.unwrap().iteration + 1;
+        assert_eq!(execute(&mut world, Command::TriggerJob { id, number }).is_ok(), by_user, "{triggers:?}");
+        assert_eq!(states(&world), [RunState::Succeeded], "{triggers:?}");
+    }
+}
+
+#[test]
 fn runs_only_overlap_if_the_schedule_allows_it() {
     for (overlap, running) in [(false, "n1:1"), (true, "n1:3")] {
         let mut world = scheduled(overlap);

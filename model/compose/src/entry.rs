@@ -18,7 +18,7 @@ const GENERATED_LABELS: [&str; 7] = [
 
 /// A map whose keys keep their order.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Entry(Map<String, Value>);
+pub(crate) struct Entry(Map<String, Value>);
 
 impl From<Entry> for Value {
     fn from(entry: Entry) -> Self {
@@ -27,21 +27,38 @@ impl From<Entry> for Value {
 }
 
 impl Entry {
-    pub(super) fn of(texts: &BTreeMap<String, String>) -> Self {
+    pub(crate) fn of(texts: &BTreeMap<String, String>) -> Self {
         Self(texts.iter().map(|(key, value)| (key.clone(), value.as_str().into())).collect())
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    /// Converts variables of the form `NAME=value`.
+    pub(crate) fn environment(variables: &[String]) -> Self {
+        let mut environment = Self::default();
+        for (name, value) in variables.iter().filter_map(|variable| variable.split_once('=')) {
+            environment.insert(name, value);
+        }
+        environment
+    }
+
+    /// Writes plain words as one line.
+    pub(crate) fn command(words: &[String]) -> Value {
+        let is_plain = |word: &String| {
+            !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_./=:,".contains(c))
+        };
+        if words.iter().all(is_plain) { words.join(" ").into() } else { words.into() }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Adds any value.
-    pub(super) fn insert(&mut self, key: &str, value: impl Into<Value>) {
+    pub(crate) fn insert(&mut self, key: &str, value: impl Into<Value>) {
         self.0.insert(key.to_owned(), value.into());
     }
 
     /// Adds a value, unless it is missing, false, zero or empty.
-    pub(super) fn set(&mut self, key: &str, value: impl Into<Value>) {
+    pub(crate) fn set(&mut self, key: &str, value: impl Into<Value>) {
         let value = value.into();
         let is_empty = match &value {
             Value::Null => true,
@@ -57,17 +74,17 @@ impl Entry {
     }
 
     /// Like [`set`](Self::set), for chains.
-    pub(super) fn with(mut self, key: &str, value: impl Into<Value>) -> Self {
+    pub(crate) fn with(mut self, key: &str, value: impl Into<Value>) -> Self {
         self.set(key, value);
         self
     }
 
-    pub(super) fn and(mut self, other: Self) -> Self {
+    pub(crate) fn and(mut self, other: Self) -> Self {
         self.0.extend(other.0);
         self
     }
 
-    pub(super) fn to_yaml(&self) -> anyhow::Result<String> {
+    pub(crate) fn to_yaml(&self) -> anyhow::Result<String> {
         let mut value = Value::Object(self.0.clone());
         escape_variables(&mut value);
         Ok(serde_saphyr::to_string(&value)?)
@@ -89,7 +106,7 @@ pub fn is_generated_label(key: &str) -> bool {
     GENERATED_LABELS.iter().any(|prefix| key.starts_with(prefix))
 }
 
-pub(super) fn own_labels(labels: &BTreeMap<String, String>) -> Entry {
+pub(crate) fn own_labels(labels: &BTreeMap<String, String>) -> Entry {
     let mut entry = Entry::of(labels);
     entry.0.retain(|key, _| !is_generated_label(key));
     entry
@@ -101,16 +118,16 @@ fn in_units(number: i64, units: &[(i64, &str)]) -> Option<String> {
     Some(format!("{}{unit}", number / factor))
 }
 
-pub(super) fn size(ByteSize(bytes): ByteSize) -> Option<String> {
+pub(crate) fn size(ByteSize(bytes): ByteSize) -> Option<String> {
     in_units(bytes, &[(1 << 30, "g"), (1 << 20, "m"), (1 << 10, "k"), (1, "b")])
 }
 
-pub(super) fn duration(Nanos(nanos): Nanos) -> Option<String> {
+pub(crate) fn duration(Nanos(nanos): Nanos) -> Option<String> {
     const SECOND: i64 = 1_000_000_000;
     in_units(nanos, &[(3600 * SECOND, "h"), (60 * SECOND, "m"), (SECOND, "s"), (1_000_000, "ms"), (1, "ns")])
 }
 
 /// Like [`duration`], for a setting in which zero differs from the default.
-pub(super) fn optional_duration(nanos: Option<Nanos>) -> Option<String> {
+pub(crate) fn optional_duration(nanos: Option<Nanos>) -> Option<String> {
     nanos.map(|nanos| duration(nanos).unwrap_or_else(|| "0s".to_owned()))
 }
