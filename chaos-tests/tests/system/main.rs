@@ -21,6 +21,7 @@ mod clouds;
 mod cluster_volumes;
 mod compatibility;
 mod compose_comparison;
+mod compose_settings;
 mod containers;
 mod copied_disks;
 mod daemon_settings;

@@ -16,9 +16,11 @@ const VOLUME_FILE: &str = "volumes/shop_data/_data/file";
 const SHOP: &str = r#"
 name: shop
 services:
-  web: {image: skep/whoami, secrets: [word], deploy: {update_config: {monitor: 100ms}}}
+  web: {image: skep/whoami, secrets: [word], umask: "027", cpu_shares: 512, deploy: {update_config: {monitor: 100ms}}}
   db: {image: skep/whoami, volumes: ["data:/data"], x-exclusive: true, deploy: {update_config: {monitor: 100ms}}}
   report: {image: skep/whoami, x-schedule: "0 3 1 1 *"}
+jobs:
+  reindex: {image: skep/whoami, triggers: {manual: true}}
 secrets: {word: {file: word}}
 volumes:
   data: {x-backup: {keep: {daily: 2}}, x-standby: {every: 1h}}
