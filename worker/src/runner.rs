@@ -363,7 +363,7 @@ impl TaskRunner {
         let log = self.engine.containers().log_config(&name, &options).map_err(|error| error.to_string())?;
 
         let mut config = container_config(&self.task, &self.template_node(), payloads, &volumes, image, log)?;
-        config.runtime = self.engine.containers().default_runtime();
+        crate::node_settings::resolve(&self.engine, &self.task, &mut config).await?;
         config.log_archive = log_destination(&self.task, &config, self.engine.log_archive_dir());
         if let Some(id) = network_provider {
             config.network = NetworkMode::Container(id);
@@ -434,6 +434,15 @@ impl TaskRunner {
             return;
         }
         let started = Instant::now();
+        let post_start = tokio::select! {
+            biased;
+            result = crate::hooks::run_post_start(&self.engine, &self.task) => result,
+            () = self.await_stop_order() => return,
+        };
+        if let Err(error) = post_start {
+            drop(self.engine.containers().retire(&self.name()).await);
+            return self.report_failure(TaskState::Failed, "starting", FailureKind::Other, error);
+        }
 
         // A container with a health check must pass it first.
         if self.container_state().is_some_and(|state| is_starting(&state)) {
@@ -814,6 +823,7 @@ impl TaskRunner {
     async fn stop(&mut self, message: &str) {
         let timeout = self.drain_timeout.borrow().unwrap_or(DRAIN_TIMEOUT_DEFAULT);
         self.drain(timeout.duration()).await;
+        crate::hooks::run_pre_stop(&self.engine, &self.task).await;
         match self.engine.containers().retire(&self.name()).await {
             Ok(()) | Err(EngineError::NoContainer(_)) => self.report(TaskState::Shutdown, message),
             Err(error) => {
