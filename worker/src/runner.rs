@@ -11,7 +11,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use skep_engine::{ContainerState, Engine, EngineError, Excess, ExitCause, HealthStatus, NetworkMode, RemoveOptions};
+use skep_engine::{
+    ContainerConfig, ContainerState, Engine, EngineError, Excess, ExitCause, HealthStatus, NamespaceMode, NetworkMode,
+    RemoveOptions,
+};
 use skep_images::store::ImageConfig;
 use skep_model::container::{ContainerSpec, Driver};
 use skep_model::expansion::{TemplateContext, TemplateNode};
@@ -383,6 +386,8 @@ impl TaskRunner {
         match own.state {
             ContainerState::Created if self.inherited_container().is_some() => false,
             ContainerState::Running(_) => true,
+            // The container whose PID or IPC namespace it has joined may have been replaced.
+            ContainerState::Exited(_) if joins_other_container(&own.config) => false,
             _ => network_provider.is_none_or(|id| own.config.network == NetworkMode::Container(id.clone())),
         }
     }
@@ -397,7 +402,7 @@ impl TaskRunner {
         let log = self.engine.containers().log_config(&name, &options).map_err(|error| error.to_string())?;
 
         let mut config = container_config(&self.task, &self.template_node(), payloads, &volumes, image, log)?;
-        config.runtime = self.engine.containers().default_runtime();
+        crate::node_settings::resolve(&self.engine, &self.task, &mut config).await?;
         config.log_archive = log_destination(&self.task, &config, self.engine.log_archive_dir());
         if let Some(id) = network_provider {
             config.network = NetworkMode::Container(id);
@@ -473,6 +478,15 @@ impl TaskRunner {
             return;
         }
         let started = Instant::now();
+        let post_start = tokio::select! {
+            biased;
+            result = crate::hooks::run_post_start(&self.engine, &self.task) => result,
+            () = self.await_stop_order() => return,
+        };
+        if let Err(error) = post_start {
+            drop(self.engine.containers().retire(&self.name()).await);
+            return self.report_failure(TaskState::Failed, "starting", FailureKind::Other, error);
+        }
 
         // A container with a health check must pass it first.
         if self.container_state().is_some_and(|state| is_starting(&state)) {
@@ -713,6 +727,7 @@ impl TaskRunner {
     async fn stop(&mut self, message: &str) {
         let timeout = self.drain_timeout.borrow().unwrap_or(DRAIN_TIMEOUT_DEFAULT);
         self.drain(timeout.duration()).await;
+        crate::hooks::run_pre_stop(&self.engine, &self.task).await;
         match self.engine.containers().retire(&self.name()).await {
             Ok(()) | Err(EngineError::NoContainer(_)) => self.report(TaskState::Shutdown, message),
             Err(error) => {
@@ -747,6 +762,11 @@ fn is_starting(state: &ContainerState) -> bool {
 
 fn is_unhealthy(state: &ContainerState) -> bool {
     matches!(state, ContainerState::Running(running) if running.health == HealthStatus::Unhealthy)
+}
+
+fn joins_other_container(config: &ContainerConfig) -> bool {
+    let mut options = config.options.clone();
+    options.shareable_namespaces_mut().into_iter().any(|mode| matches!(mode, NamespaceMode::Container(_)))
 }
 
 fn has_exited(state: &ContainerState) -> bool {

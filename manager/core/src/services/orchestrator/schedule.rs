@@ -93,9 +93,18 @@ fn start_due_run(plan: &mut ServicePlan, schedule: &Schedule, cluster: &ClusterS
             if !next.schedule_status.has_room(schedule) || (is_busy && !schedule.overlap) {
                 return;
             }
-            next.begin_run(Some(due), now);
-            plan.service = Arc::new(next);
-            if now.since(due) > CATCH_UP_MAX { now } else { due }
+            let is_late = now.since(due) > CATCH_UP_MAX;
+            let busy_until = status.runs.iter().filter_map(|run| run.ended_at).max().filter(|&end| end > due);
+            match busy_until {
+                // The run is only left out now, so that a run that hangs still makes the job overdue.
+                Some(end) if schedule.skips_while_busy => end,
+                None if is_late && schedule.skips_missed => now,
+                Some(_) | None => {
+                    next.begin_run(Some(due), now);
+                    plan.service = Arc::new(next);
+                    if is_late { now } else { due }
+                }
+            }
         }
     };
     let next_run = schedule.next_after(done_until).ok();
