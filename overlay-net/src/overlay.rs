@@ -78,6 +78,8 @@ pub struct ContainerNetworkConfig {
     pub local_names: Zone,
     /// Whether the container must not reach metadata services.
     pub blocks_metadata: bool,
+    /// Whether the container has no way to the outside, even through a network that is not internal.
+    pub is_isolated: bool,
 }
 
 impl ContainerNetworkConfig {
@@ -90,6 +92,7 @@ impl ContainerNetworkConfig {
             is_default_route: self.is_default_route,
             local_names: self.local_names.clone(),
             blocks_metadata: self.blocks_metadata,
+            is_isolated: self.is_isolated,
         }
     }
 }
@@ -635,7 +638,8 @@ impl Overlay {
         let new: Vec<ContainerInterfaceConfig> = endpoints.iter().filter(is_new).copied().collect();
         let connected = async {
             links.attach(container, &netns, &new).await?;
-            if settings.is_default_route { add_default_routes(&netns, &endpoints).await } else { Ok(()) }
+            let needs_default_routes = settings.is_default_route && !settings.is_isolated;
+            if needs_default_routes { add_default_routes(&netns, &endpoints).await } else { Ok(()) }
         };
         if let Err(error) = connected.await {
             self.delete_links(container, new.iter().map(|endpoint| endpoint.link)).await?;

@@ -47,6 +47,8 @@ pub(crate) struct LocalContainer {
     pub(crate) local_names: Zone,
     /// Whether the container must not reach metadata services.
     pub(crate) blocks_metadata: bool,
+    /// Whether the container has no way to the outside, even through a network that is not internal.
+    pub(crate) is_isolated: bool,
 }
 
 /// A node's complete overlay network configuration: tunnels, DNS, eBPF maps and nftables rules.
@@ -501,6 +503,9 @@ fn local_rules(input: &DataPlaneInputs<'_>, rules: &mut Table, id: &str, local: 
         rules.insert("container_addresses", [Value::Device(link_name(id, interface.link)), address.into()]);
         if local.blocks_metadata {
             rules.insert("confined", [address.into()]);
+        }
+        if local.is_isolated {
+            rules.insert("isolated", [address.into()]);
         }
         rules.insert("hairpin", [address.into(), address.into()]);
         if let Some(gateway) = gateway_in(family, network) {

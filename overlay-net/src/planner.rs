@@ -474,24 +474,24 @@ mod tests {
     }
 
     fn any_container() -> impl Strategy<Value = LocalContainer> {
-        (any_address(), vec(80..86u16, 0..2), any::<bool>()).prop_map(|((network, address), ports, blocks_metadata)| {
-            LocalContainer {
-                blocks_metadata,
-                netns: "/netns".into(),
-                addresses: vec![NetworkAddress { network, address, link: 0 }],
-                ports: ports
-                    .into_iter()
-                    .map(|host_port| HostPublishedPort {
-                        protocol: Protocol::Tcp,
-                        host_port,
-                        container_port: 1,
-                        on_all_addresses: true,
-                    })
-                    .collect(),
-                resolvers: Vec::new(),
-                is_default_route: true,
-                local_names: skep_name_server::Zone::default(),
-            }
+        let settings = (any_address(), vec(80..86u16, 0..2), any::<bool>(), any::<bool>());
+        settings.prop_map(|((network, address), ports, blocks_metadata, is_isolated)| LocalContainer {
+            blocks_metadata,
+            is_isolated,
+            netns: "/netns".into(),
+            addresses: vec![NetworkAddress { network, address, link: 0 }],
+            ports: ports
+                .into_iter()
+                .map(|host_port| HostPublishedPort {
+                    protocol: Protocol::Tcp,
+                    host_port,
+                    container_port: 1,
+                    on_all_addresses: true,
+                })
+                .collect(),
+            resolvers: Vec::new(),
+            is_default_route: true,
+            local_names: skep_name_server::Zone::default(),
         })
     }
 

@@ -172,6 +172,8 @@ fn declare_overlay_sets(family: Family) -> Table {
     table.declare("gateway_of", &[Source], Some(MapKind::Address));
     // The local containers that must not reach a cloud's metadata service.
     table.declare("confined", &[Source], None);
+    // The local containers that must not connect outwards, although the ingress network has egress.
+    table.declare("isolated", &[Source], None);
     // The address of this node's proxy in the ingress network.
     table.declare("proxies", &[Source], None);
 
@@ -329,6 +331,8 @@ fn isolation(family: Family) -> Vec<Rule> {
         accept_mesh(VXLAN_DEVICE),
         // A confined container cannot avoid this rule with another source address: `anti_spoofing` has checked it.
         vec![from(CONTAINERS), source_in("confined"), Jump(metadata::CHAIN)],
+        // An isolated container has no default route, but it could send packets to its gateway with a raw socket.
+        vec![from(CONTAINERS), to(UPLINK), source_in("isolated"), Drop],
         // Only containers on this node may use the uplink. Another node could otherwise reach this
         // host's ports and private networks through the tunnel.
         vec![from(CONTAINERS), to(UPLINK), source_in("egress_subnets"), Accept],
@@ -418,6 +422,14 @@ mod tests {
             let rules = overlay_table(family).to_string();
             assert!(rules.find("@confined jump reject_metadata").unwrap() < rules.find("@egress_subnets").unwrap());
             assert!(rules.contains(&format!("daddr {subnet} reject")), "{rules}");
+        }
+    }
+
+    #[test]
+    fn isolated_containers_are_dropped_before_they_may_use_the_uplink() {
+        for family in [Family::V4, Family::V6] {
+            let rules = overlay_table(family).to_string();
+            assert!(rules.find("@isolated drop").unwrap() < rules.find("@egress_subnets").unwrap(), "{rules}");
         }
     }
 

@@ -58,6 +58,7 @@ pub(crate) fn container_config(
         resources,
         networks,
         exclusive,
+        is_isolated,
         // The caller has turned this into `log`.
         log_driver: _,
         // The runner checks this itself, once the container runs.
@@ -89,6 +90,7 @@ pub(crate) fn container_config(
         cdi_devices: task.devices.clone(),
         is_confined: task.is_confined,
         blocks_metadata: task.blocks_metadata,
+        is_isolated: *is_isolated,
         budget: task.budget.as_deref().cloned(),
         needs_lease: *exclusive,
         oom_score_adj: crate::memory::oom_score_adj(task),

@@ -158,5 +158,6 @@ fn convert(joining: ConnectParams) -> skep_overlay_net::ContainerNetworkConfig {
         is_default_route: joining.is_default_route,
         local_names: joining.neighbours,
         blocks_metadata: joining.blocks_metadata,
+        is_isolated: joining.is_isolated,
     }
 }

@@ -329,5 +329,6 @@ fn network(run_dir: &Path, attachment: &OverlayAttachment) -> ContainerNetworkCo
         is_default_route: false,
         local_names: skep_name_server::Zone::default(),
         blocks_metadata: false,
+        is_isolated: false,
     }
 }

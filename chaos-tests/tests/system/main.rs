@@ -48,6 +48,7 @@ mod hostile_images;
 mod hostile_mounts;
 mod image_sharing;
 mod installation;
+mod internal_networks;
 mod ipv6;
 mod isolation;
 mod jobs;

@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use skep_api_types::application::{
     Application, Changes, DeployRequest, ImageQuery, RolloutOptions, ServiceAction, ServiceChange, ServiceRequest,
+    has_only_internal_networks,
 };
 use skep_api_types::image::LocalImageUse;
 use skep_api_types::service::Service;
@@ -111,9 +112,7 @@ async fn send(client: &Client, project: ComposeProject, options: &Options, actio
     let client = &client.for_application(&project.name);
     let value_files = project.value_files.clone();
     let name = project.name.clone();
-    let ports =
-        project.services.iter().flat_map(|service| service.spec.ports().map(|port| port.exposure(&service.key)));
-    let exposures = Vec::from_iter(ports.flatten());
+    let exposures = exposures(&project, options.style);
     let Prepared { mut request, warnings, file_warnings, remarks } =
         prepare(client, project, options, action, BTreeMap::new()).await?;
     warnings.iter().for_each(print_warning);
@@ -135,6 +134,18 @@ async fn send(client: &Client, project: ComposeProject, options: &Options, actio
     changes.notes.iter().for_each(|note| print_note(escape_controls(note)));
     changes.questions.iter().for_each(|question| print_note(new_volumes::explain(question)));
     Ok(changes)
+}
+
+/// Returns the warnings about the ports that a deployment opens to everybody.
+pub(super) fn exposures(project: &ComposeProject, style: Style) -> Vec<String> {
+    let networks = requests(&project.networks);
+    let mut warnings = Vec::new();
+    for service in &project.services {
+        if style != Style::Up || !has_only_internal_networks(&service.spec, &networks) {
+            warnings.extend(service.spec.ports().filter_map(|port| port.exposure(&service.key)));
+        }
+    }
+    warnings
 }
 
 fn has_new_settings(change: &ServiceChange) -> bool {

@@ -300,9 +300,7 @@ async fn print_plan(client: &Client, args: &DeployArgs, report: &mut Report) -> 
     let name = project.name.clone();
     *report =
         Report { application: name.clone(), status: ReportStatus::Planned, has_changes: true, ..Report::default() };
-    for service in &project.services {
-        service.spec.ports().filter_map(|port| port.exposure(&service.key)).for_each(print_warning);
-    }
+    deployment::exposures(&project, Style::Up).iter().for_each(print_warning);
 
     let info = client.get::<Info>("/info").await?;
     if info.swarm.local_node_state == "inactive" {

@@ -81,6 +81,8 @@ pub struct ContainerNetConfig<'a> {
     pub resolvers: &'a [String],
     /// Whether the container must not reach metadata services.
     pub blocks_metadata: bool,
+    /// Whether the provider's networks give the container no way to the outside, even if they are not internal.
+    pub is_isolated: bool,
     /// The user namespace that owns the container's network namespace. `None` is the host's.
     pub user_namespace: Option<PathBuf>,
 }

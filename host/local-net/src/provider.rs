@@ -69,4 +69,6 @@ pub struct ConnectParams {
     pub neighbours: Zone,
     /// Whether the container must not reach metadata services.
     pub blocks_metadata: bool,
+    /// Whether the provider's networks give the container no way to the outside, even if they are not internal.
+    pub is_isolated: bool,
 }

@@ -3,6 +3,7 @@
 //! - `request` makes the choices that a deployment leaves open, and `host_files` one of them.
 //! - `directory_mounts` and `directories` make `./data` a volume. `predecessors` asks before a volume starts empty.
 //! - `sharing` decides which replicas share a volume.
+//! - `internal_networks` closes the services whose networks are all internal.
 //! - `deployment` turns the files of a user into a release, and `rotation` does so for a new secret.
 //! - `rollback` returns to an earlier release or to its code, for a user or after a failure.
 //! - `traffic` defers the changes that would send traffic to something that does not work yet.
@@ -28,6 +29,7 @@ pub mod failing_requests;
 pub mod git;
 mod host_files;
 pub mod image_check;
+pub(crate) mod internal_networks;
 mod monitoring;
 mod predecessors;
 pub(crate) mod preview_deployment;

@@ -36,7 +36,7 @@ use crate::applications::image_check;
 use crate::applications::preview_deployment::check_service;
 use crate::applications::previews::{self, PreviewCommand};
 use crate::applications::{
-    Deployment, Notes, RolloutOptions, deployment, removal, rollback, rotation, services, traffic,
+    Deployment, Notes, RolloutOptions, deployment, internal_networks, removal, rollback, rotation, services, traffic,
 };
 use crate::managed_volumes::{self, TargetCommand, VolumeCommand};
 use crate::nodes::quorum::Quorum;
@@ -624,6 +624,7 @@ fn update_service(
     if let ServiceChange::Spec(spec) = &mut change {
         check_service(tables, before.owner, spec)?;
         risks::mounts::check_scaling(tables, &before.spec, spec)?;
+        internal_networks::keep_closed(tables, &before, spec)?;
 
         // An admin who keeps the image still runs what a deployer may have chosen.
         let keeps_image = spec.task_template.container.image == before.spec.task_template.container.image;

@@ -81,6 +81,7 @@ pub(crate) fn find(change: &Change<'_>) -> Vec<Risk> {
             let lost = risks.iter_mut().filter(|risk| risk.kind == RiskKind::LostValue);
             lost.for_each(|risk| risk.state = RiskState::Reported);
             risks.extend(reopenings(change));
+            risks.extend(opened_networks(change));
             risks.extend(code_of_removed_users(change));
         }
     }
@@ -206,6 +207,17 @@ fn reopenings(change: &Change<'_>) -> Vec<Risk> {
         if !change.running.service(name).is_some_and(|service| is_on_host(&service.spec)) {
             let sentence = format!("Service {name} runs on the host's network again, where all its ports are open.");
             risks.push(Risk::new(RiskKind::Reopened, name, sentence));
+        }
+    }
+    risks
+}
+
+/// Returns the internal networks that a change connects to the outside.
+fn opened_networks(change: &Change<'_>) -> Vec<Risk> {
+    let mut risks = Vec::new();
+    for name in change.running.networks.iter().filter(|old| old.internal).map(|old| &old.name) {
+        if change.next.networks.iter().any(|new| new.name == *name && !new.internal) {
+            risks.push(Risk::new(RiskKind::Reopened, name, format!("Network {name} is no longer internal.")));
         }
     }
     risks

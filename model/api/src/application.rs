@@ -72,6 +72,15 @@ pub struct DeployRequest {
     pub options: RolloutOptions,
 }
 
+/// Returns whether all networks of a service are among the `declared` ones, and are internal. `skep up` publishes no
+/// port of such a service.
+#[must_use]
+pub fn has_only_internal_networks(spec: &ServiceSpec, declared: &[NetworkCreate]) -> bool {
+    let is_internal = |name: &str| declared.iter().any(|network| network.name == name && network.internal);
+    let networks = &spec.task_template.networks;
+    !networks.is_empty() && networks.iter().all(|network| is_internal(&network.target))
+}
+
 /// A service of a deployment.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

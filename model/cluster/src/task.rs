@@ -245,6 +245,11 @@ pub struct TaskSpec {
     /// The check that decides whether a running task gets connections. Not part of Docker's API.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ready: Option<Box<ReadinessCheck>>,
+    /// Whether the task cannot connect outwards through the ingress network, which it only joins for its routes. The
+    /// leader sets this for a service of `skep up` whose networks are all internal. Not part of Docker's API.
+    #[added]
+    #[serde(rename = "Isolated", skip_deserializing, skip_serializing_if = "std::ops::Not::not")]
+    pub is_isolated: bool,
 }
 
 impl TaskSpec {

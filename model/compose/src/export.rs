@@ -163,6 +163,7 @@ impl Writer<'_> {
             // A deployment derives these from the other settings, or has no key for them.
             colocated_with: _,
             files_node: _,
+            is_isolated: _,
             force_update: _,
             runtime: _,
         } = &**task_template;

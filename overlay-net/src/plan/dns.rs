@@ -34,12 +34,13 @@ fn local_zone(id: &str, local: &LocalContainer) -> Option<(DnsZoneKey, Zone)> {
 pub(super) fn container_dns(input: &DataPlaneInputs<'_>, id: &str, local: &LocalContainer) -> ContainerDns {
     let joined = || local.addresses.iter().filter_map(|interface| input.network(interface.network));
     let networks = joined().filter(|network| !network.ingress).map(|network| DnsZoneKey::Network(network.id));
+    let has_egress = !local.is_isolated && joined().any(|network| !network.internal);
     ContainerDns {
         netns: local.netns.clone(),
         networks: networks.chain(local_zone(id, local).map(|(key, _)| key)).collect(),
         addresses: local.addresses.iter().map(|interface| interface.address).collect(),
         // A container that is only in internal networks must not resolve external names.
-        forward: !local.is_default_route || joined().any(|network| !network.internal),
+        forward: !local.is_default_route || has_egress,
         resolvers: local.resolvers.clone(),
     }
 }

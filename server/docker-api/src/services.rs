@@ -268,6 +268,9 @@ fn keep_own_fields(spec: &mut ServiceSpec, before: &ServiceSpec, removed: &str) 
     removed.keep("Privileged", &mut task.container.privileged, &old.container.privileged);
     removed.keep("Devices", &mut task.container.devices, &old.container.devices);
 
+    // No client can set this field.
+    task.is_isolated = old.is_isolated;
+
     // These fields describe mounts, and end with them.
     let mounts = &task.container.mounts;
     if mounts.iter().any(Mount::binds_host_files) {

@@ -282,7 +282,8 @@ pub(crate) async fn read_deployment(
     for service in request.services {
         let (service, entries) = read_service(state, &scope, &name, service, &released, admission).await?;
         images.extend(entries);
-        if !request.is_preview {
+        let is_closed = request.follows_compose && api::has_only_internal_networks(&service.spec, &request.networks);
+        if !request.is_preview && !is_closed {
             services::check_ports(state, &service.spec, &running)?;
         }
         services.push(service);
@@ -366,7 +367,7 @@ fn dry_run(
     warnings.extend(services::warnings::trust_warnings(tables, &dry_run.tables));
     for wanted in &deployment.networks {
         let differs = |found: &NetworkSpec| NetworkSpec { labels: wanted.labels.clone(), ..found.clone() } != *wanted;
-        if tables.networks.by_name(&wanted.name).is_some_and(|found| differs(&found.spec)) {
+        if dry_run.tables.networks.by_name(&wanted.name).is_some_and(|found| differs(&found.spec)) {
             let name = &wanted.name;
             let application = &deployment.application;
             warnings

@@ -138,6 +138,9 @@ pub struct ContainerConfig {
     /// Whether overlay networks keep the container away from metadata services, even if it is not confined.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub blocks_metadata: bool,
+    /// Whether overlay networks give the container no way to the outside, even if they are not internal.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_isolated: bool,
     /// Present if the container belongs to a preview. It must then be confined, too.
     pub budget: Option<skep_model::budget::Budget>,
     /// The original settings from the client's create request, for `docker inspect`. `None` for

@@ -789,6 +789,7 @@ impl Networks {
             is_default_route,
             neighbours: self.local.neighbours(net_config.id),
             blocks_metadata: net_config.blocks_metadata,
+            is_isolated: net_config.is_isolated,
         }
     }
 }
@@ -855,6 +856,7 @@ fn net_config<'a>(container: &'a Container, config: &'a ContainerConfig) -> Cont
         ports: &config.ports,
         resolvers: &config.dns,
         blocks_metadata: config.is_confined || config.blocks_metadata,
+        is_isolated: config.is_isolated,
         user_namespace: container.dirs.remap.as_ref().map(UserRemap::user_namespace),
     }
 }

@@ -14,7 +14,7 @@ use skep_tables::Tables;
 
 use super::request::{self, Deployment, Notes, RolloutOptions, ServiceRequest};
 use super::services::{self, Direction};
-use super::{directories, monitoring, predecessors, sharing, versions};
+use super::{directories, internal_networks, monitoring, predecessors, sharing, versions};
 use crate::access::ownership::{deployers, ensure_application};
 use crate::access::{self, Rights, owned_images};
 use crate::managed_volumes::rename;
@@ -73,6 +73,10 @@ pub(crate) fn deploy(
     let removed = orphans_to_remove(tables, &application, deployment, notes);
     let kept = predecessors::resolve(draft, &application, deployment, &spec, rights.author(), notes)?;
     let mut watched = services::apply(draft, &application, &spec, &removed, Direction::Forward)?;
+    for network in internal_networks::switched(draft, owner) {
+        let change = if network.spec.internal { "becomes internal" } else { "is no longer internal" };
+        notes.files.push(format!("Network {} {change}, so its services get new tasks.", network.spec.name));
+    }
     let ends_confinement =
         deployment.trust || (application.trust == Trust::Trusted && deployers(tables, owner).next().is_some());
     for name in spec.services.iter().map(|service| &service.spec.name) {
@@ -192,7 +196,9 @@ fn release_changes(
     let tables = draft.base();
     let current = release(tables, application, application.current);
     let repeats_jobs = take_undone_jobs(draft, application, spec)?;
-    let is_released = !repeats_jobs && current.is_some_and(|current| current.spec.services == new.spec.services);
+    let has_same_networks = internal_networks::switched(draft, application.owner()).is_empty();
+    let has_same_services = current.is_some_and(|current| current.spec.services == new.spec.services);
+    let is_released = !repeats_jobs && has_same_networks && has_same_services;
     let state = current.map(|current| &current.state);
     if is_released
         && state == Some(&ReleaseState::Deploying)

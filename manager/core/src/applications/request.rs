@@ -17,7 +17,7 @@ use skep_model::{
 use skep_tables::Tables;
 
 use super::directory_mounts::DirectoryVolumes;
-use super::host_files;
+use super::{host_files, internal_networks};
 use crate::access::{Rights, owned_images};
 use crate::outcome::ControlError;
 use crate::queries::releases::{release, releases, services_of};
@@ -120,7 +120,7 @@ pub struct Notes {
     pub warnings: Vec<String>,
     /// The services that keep the files of an earlier deployment, and ignore those of this one.
     pub kept_files: BTreeSet<String>,
-    /// Sentences that say where the files of volumes are.
+    /// Sentences that need no action. Most say where the files of volumes are.
     pub files: Vec<String>,
     pub questions: Vec<VolumeQuestion>,
     /// The paths of the project's directories whose content the client has to upload.
@@ -219,6 +219,10 @@ pub(super) fn complete(
             check_platform(tables, &spec)?;
         }
         check_external_networks(tables, deployment, &spec)?;
+        if deployment.follows_compose {
+            let owner = application.owner();
+            internal_networks::close(tables, owner, &deployment.networks, &mut spec, &mut notes.warnings)?;
+        }
         directories.replace_binds(&mut spec)?;
         let before = running.iter().map(|service| &service.spec).find(|before| before.name == spec.name);
 

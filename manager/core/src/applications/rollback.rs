@@ -98,10 +98,16 @@ pub fn default_target(tables: &Tables, application: &Application, code_only: boo
             all.iter().filter(|other| other.number > number && !matches!(other.state, ReleaseState::Failed(_)));
         later.any(|other| other.reason.rollback_target().is_some_and(|to| to < number))
     };
-    // A return to a release with the running services would change nothing.
+    // A return to a release with the running services and networks would change nothing.
+    let internal = |release: &Release| {
+        let networks = release.spec.networks.iter().filter(|network| network.internal);
+        BTreeSet::from_iter(networks.map(|network| network.name.clone()))
+    };
     let is_twin = |release: &Release| {
         find(original).is_some_and(|running| {
-            running.state == ReleaseState::Succeeded && running.spec.services == release.spec.services
+            running.state == ReleaseState::Succeeded
+                && running.spec.services == release.spec.services
+                && internal(running) == internal(release)
         })
     };
     let mut earlier = all.iter().filter(|release| release.number < original && !is_twin(release));

@@ -11,6 +11,7 @@ use skep_model::{
 };
 use skep_tables::Tables;
 
+use super::internal_networks;
 use crate::access::ownership::check_no_collision;
 use crate::outcome::{ControlError, ControlErrorKind};
 use crate::plan::draft::Draft;
@@ -38,24 +39,8 @@ pub(super) fn apply(
     direction: Direction,
 ) -> Result<BTreeSet<String>, ControlError> {
     let owner = application.owner();
-    for wanted in &spec.networks {
-        match draft.tables().networks.by_name(&wanted.name) {
-            Some(found) => check_no_collision(draft.tables(), "network", &wanted.name, owner, found.owner)?,
-            None => drop(
-                draft.change(|tables, tx| network::create(tables, tx, NetworkId::random(), owner, wanted.clone()))?,
-            ),
-        }
-    }
-    for wanted in &spec.volumes {
-        match draft.tables().csi_volumes.by_name(&wanted.name) {
-            Some(found) => check_no_collision(draft.tables(), "volume", &wanted.name, owner, found.owner)?,
-            None => {
-                drop(draft.change(|tables, tx| {
-                    csi_volume::create(tables, tx, CsiVolumeId::random(), owner, wanted.clone())
-                })?)
-            }
-        }
-    }
+    ensure_networks_and_volumes(draft, owner, spec)?;
+    internal_networks::switch(draft, owner, spec)?;
     for existing in services_of(draft.tables(), application).cloned().collect::<Vec<_>>() {
         let wanted = spec.service(&existing.spec.name).map(|wanted| &wanted.spec);
         // The mode of a service cannot change, so the service is created again.
@@ -79,7 +64,45 @@ pub(super) fn apply(
             changed.insert(name.clone());
         }
     }
+
+    for name in internal_networks::affected_services(draft, owner) {
+        let Some(service) = draft.tables().service_of(owner, &name).cloned() else { continue };
+        if !gets_new_tasks(draft, &service) && draft.base().services.contains(service.id) {
+            restart(draft, &service)?;
+            let restarted = service_state::load(draft.tables(), service.id)?;
+            let awaits_dependencies = restarted.awaits_dependencies && direction == Direction::Forward;
+            draft.put(Service { awaits_dependencies, ..restarted })?;
+            changed.insert(name);
+        }
+    }
     Ok(changed)
+}
+
+/// Creates the networks and cluster volumes of `spec` that do not exist.
+pub(super) fn ensure_networks_and_volumes(
+    draft: &mut Draft<'_>,
+    owner: Owner,
+    spec: &ApplicationSpec,
+) -> Result<(), ControlError> {
+    for wanted in &spec.networks {
+        match draft.tables().networks.by_name(&wanted.name) {
+            Some(found) => check_no_collision(draft.tables(), "network", &wanted.name, owner, found.owner)?,
+            None => drop(
+                draft.change(|tables, tx| network::create(tables, tx, NetworkId::random(), owner, wanted.clone()))?,
+            ),
+        }
+    }
+    for wanted in &spec.volumes {
+        match draft.tables().csi_volumes.by_name(&wanted.name) {
+            Some(found) => check_no_collision(draft.tables(), "volume", &wanted.name, owner, found.owner)?,
+            None => {
+                drop(draft.change(|tables, tx| {
+                    csi_volume::create(tables, tx, CsiVolumeId::random(), owner, wanted.clone())
+                })?)
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Fails if a service would have the files or a route of a service that the spec no longer has, but that stays.
@@ -313,6 +336,12 @@ pub(super) fn snapshot(tables: &Tables, application: &Application, known: &[&App
     let networks = known.iter().flat_map(|known| &known.networks);
     let mut used: BTreeSet<&str> = tasks().flat_map(|task| &task.networks).map(|used| used.target.as_str()).collect();
     snapshot.networks = networks.filter(|network| used.remove(network.name.as_str())).cloned().collect();
+    // A stack does not change an existing network, so the declared value may never have applied.
+    for network in &mut snapshot.networks {
+        if let Some(found) = tables.networks.by_name(&network.name) {
+            network.internal = found.spec.internal;
+        }
+    }
     if let Some(first) = known.first() {
         snapshot.volumes.clone_from(&first.volumes);
         snapshot.values.clone_from(&first.values);

@@ -1,6 +1,7 @@
 //! Deploys applications in a cluster with simulated workers. The tests control the time.
 
 mod host_names;
+mod internal_networks;
 mod results;
 mod risks;
 mod rollbacks;

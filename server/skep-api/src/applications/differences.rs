@@ -48,7 +48,7 @@ const DURATION_ENDINGS: [&str; 6] = ["timeout", "interval", "period", "delay", "
 /// Number of characters that are shown of a digest or an id.
 const SHORT_LEN: usize = 12;
 /// Names of the Engine API, each with its name in Compose files. Other names are converted to snake case.
-const COMPOSE_NAMES: [(&str, &str); 15] = [
+const COMPOSE_NAMES: [(&str, &str); 16] = [
     ("task_template.container_spec.args", "command"),
     ("task_template.container_spec.command", "entrypoint"),
     ("task_template.container_spec.dir", "working_dir"),
@@ -60,6 +60,7 @@ const COMPOSE_NAMES: [(&str, &str); 15] = [
     ("task_template.ready.probe.http", "x-ready"),
     ("task_template.ready.probe", "x-ready"),
     ("task_template.ready", "x-ready"),
+    ("task_template.isolated", "networks.internal"),
     ("task_template.", "deploy."),
     ("labels", "deploy.labels"),
     ("autoscale", "x-autoscale"),

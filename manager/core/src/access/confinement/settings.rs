@@ -96,6 +96,7 @@ pub(super) fn check_task(tables: &Tables, own: Owner, task: &TaskSpec) -> Result
         exclusive: _,
         files_node: _,
         ready: _,
+        is_isolated: _,
     } = task;
     if let Some(driver) = log_driver {
         // Without a name, the options are for the node's default driver, which can be any.
