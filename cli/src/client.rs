@@ -207,6 +207,11 @@ impl Client {
         Self { application: Some(name.to_owned()), ..self.clone() }
     }
 
+    /// Returns a client whose requests the daemon forwards to a node, as with `--node`.
+    pub(crate) fn for_node(&self, name: &str) -> Self {
+        Self { node: Some(name.to_owned()), ..self.clone() }
+    }
+
     /// Returns the `ssh://` URL of the daemon's host, or `None` if it is reached in another way.
     pub(crate) fn ssh_url(&self) -> Option<&str> {
         Some(self.endpoint.host().trim_end_matches('/')).filter(|host| host.starts_with("ssh://"))

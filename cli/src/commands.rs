@@ -12,6 +12,7 @@ pub(crate) mod container;
 pub(crate) mod context;
 pub(crate) mod dashboard;
 mod deployment;
+mod digests;
 pub(crate) mod dns;
 mod exec;
 mod export;

@@ -108,9 +108,9 @@ fn kinds_of(path: &str, arg: &clap::Arg) -> &'static [Kind] {
         ("exec" | "logs" | "restart" | "start" | "stats" | "stop" | "top", _) | ("port-forward", "NAME") => {
             &[Kind::OwnService, Kind::Service, Kind::Container]
         }
-        ("export", _) => &[Kind::Container],
+        ("export", _) => &[Kind::OwnService, Kind::Container],
         (_, "STACK" | "STACKS") => &[Kind::Application],
-        (_, "CONTAINER" | "CONTAINERS") => &[Kind::Container],
+        (_, "CONTAINER" | "CONTAINERS") => &[Kind::OwnService, Kind::Container],
         (_, "NODE" | "NODES") => &[Kind::Node],
         (_, "SERVICE" | "SERVICES") => &[Kind::OwnService, Kind::Service],
         (_, "VOLUME" | "VOLUMES") => &[Kind::Volume],

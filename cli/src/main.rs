@@ -267,12 +267,15 @@ enum Command {
 impl Command {
     /// Returns the context that the project in this directory names for the command, if any.
     fn project_context(&self, application: &ApplicationArg) -> anyhow::Result<Option<String>> {
-        use commands::{app, backup, container, payload, preview};
+        use commands::{app, backup, container, payload, preview, service};
         match self {
             Self::Up(args) => args.deploy.select.context(),
             Self::Plan(args) => args.deploy.select.context(),
             Self::Preview(preview::PreviewCommand::Up(args)) => args.select.context(),
             Self::Down(args) => args.select.context_of_named(),
+            Self::Service(service::ServiceCommand::Run(args)) if args.files.select.names_files() => {
+                args.files.select.context_of_named()
+            }
             // These commands are about the project in this directory by default.
             Self::Preview(_)
             | Self::Git(_)
@@ -294,6 +297,7 @@ impl Command {
         match self {
             Self::Up(_) | Self::Plan(_) => None,
             Self::Down(args) => args.select.possible_context(),
+            Self::Service(commands::service::ServiceCommand::Run(args)) => args.files.select.possible_context(),
             _ if self.uses_short_names() || self.handles_data() || application.is_given() => {
                 application.selection().possible_context()
             }
@@ -303,11 +307,12 @@ impl Command {
 
     /// Returns whether the command accepts the short names of the project's services or volumes.
     const fn uses_short_names(&self) -> bool {
-        use commands::container::ContainerCommand::{Cp, Exec, Logs, Restart, Start, Stop};
+        use commands::container::ContainerCommand::{Create, Run, Stats, Top};
         use commands::container::ContainerSubcommand::Shared;
         match self {
             Self::ContainerShorthand(command) | Self::Container(Shared(command)) => {
-                matches!(command, Cp(_) | Exec(_) | Logs(_) | Restart(_) | Start(_) | Stop(_))
+                // `stats` and `top` take them too, but only look at the present cluster.
+                !matches!(command, Create(_) | Run(_) | Stats(_) | Top { .. })
             }
             Self::Secret(command) => matches!(command, commands::payload::SecretCommand::Rotate(_)),
             _ => matches!(self, Self::PortForward(_) | Self::Restore(_) | Self::Service(_)),

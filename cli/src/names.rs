@@ -3,7 +3,7 @@
 //! A container of the daemon's host wins. Otherwise, `web` is a service of the application in the
 //! current directory, `shop_web` is a service by its full name, and `web.2` is one replica.
 
-use skep_api_types::commands::{Resolution, ResolvedService};
+use skep_api_types::commands::{Resolution, ResolvedService, TaskContainer};
 
 use crate::client::{Client, escape};
 
@@ -105,9 +105,41 @@ impl<'a> Names<'a> {
     pub(crate) async fn container(&self, name: &str) -> anyhow::Result<String> {
         self.resolve(name).await?.container()
     }
+
+    /// Returns the names of all containers that `name` means.
+    pub(crate) async fn containers(&self, name: &str) -> anyhow::Result<Vec<String>> {
+        self.resolve(name).await?.containers()
+    }
+
+    /// Like [`container`](Self::container), with the client for its node.
+    pub(crate) async fn locate(&self, name: &str) -> anyhow::Result<(Client, String)> {
+        Ok(self.resolve(name).await?.locate(self.client)?.remove(0))
+    }
 }
 
 impl Target {
+    /// Like [`containers`](Self::containers), each with the client for its node. Managers forward only some requests by
+    /// themselves, such as `exec`, and not `pause` or `rm`. The list is never empty.
+    pub(crate) fn locate(&self, client: &Client) -> anyhow::Result<Vec<(Client, String)>> {
+        match self {
+            Self::Service(service) if !service.containers.is_empty() => {
+                let locate = |container: &TaskContainer| (client.for_node(&container.node), container.name.clone());
+                Ok(service.containers.iter().map(locate).collect())
+            }
+            Self::Container(_) | Self::Service(_) => Ok(vec![(client.clone(), self.container()?)]),
+        }
+    }
+
+    /// Returns the name of the container. For a service, returns those of all its running replicas.
+    pub(crate) fn containers(&self) -> anyhow::Result<Vec<String>> {
+        match self {
+            Self::Service(service) if !service.containers.is_empty() => {
+                Ok(service.containers.iter().map(|container| container.name.clone()).collect())
+            }
+            Self::Container(_) | Self::Service(_) => Ok(vec![self.container()?]),
+        }
+    }
+
     /// Returns the name of the container. For a service, this is its first running replica.
     pub(crate) fn container(&self) -> anyhow::Result<String> {
         let service = match self {

@@ -364,6 +364,16 @@ pub(crate) fn continue_without_reader() {
     CONTINUES_WITHOUT_READER.store(true, Ordering::Relaxed);
 }
 
+/// Sends everything that `work` prints to standard error.
+pub(crate) async fn with_output_on_stderr<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let original = std::os::fd::AsFd::as_fd(&std::io::stdout()).try_clone_to_owned()?;
+    nix::unistd::dup2_stdout(std::io::stderr())?;
+    let result = work.await;
+    std::io::stdout().flush()?;
+    nix::unistd::dup2_stdout(original)?;
+    result
+}
+
 /// Prints a text as it is. If standard output was closed, as in `skep ps | head`, exits with code 0
 /// unless [`continue_without_reader`] was called.
 pub(crate) fn print_text(text: &str) -> anyhow::Result<()> {

@@ -41,6 +41,7 @@ mod execs;
 mod faults;
 mod firewalls;
 mod git;
+mod habits;
 mod host_settings;
 mod hostile_branches;
 mod hostile_containers;

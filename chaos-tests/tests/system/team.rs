@@ -19,6 +19,7 @@ const FOR_VIEWERS: &str = "GET /_ping, HEAD /_ping, GET /version, GET /info, GET
 /// The further requests that pass for a deployer of `shop`, as far as they do not name a task.
 const FOR_DEPLOYERS: &str = "DELETE /applications/shop, POST /applications/shop/deploy, POST /applications/shop/plan, \
     POST /applications/shop/images, POST /applications/shop/rollback, POST /routes/pause, POST /routes/resume, \
+    POST /applications/shop/services/shop/plan, POST /applications/shop/services/shop/run, \
     POST /services/create, DELETE /services/x, POST /services/x/update, \
     POST /services/x/run, POST /services/x/runs, POST /services/x/start, POST /services/x/stop, POST /one-offs/x/start, \
     GET /secrets, GET /secrets/x, DELETE /secrets/x, POST /secrets/create, POST /secrets/x/rotate, GET /configs, \

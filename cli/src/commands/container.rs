@@ -1,5 +1,6 @@
 //! Container commands: `skep run`, `exec`, `rm` and so on.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
@@ -7,7 +8,11 @@ use hyper::body::Incoming;
 use hyper::upgrade::Upgraded;
 use hyper::{Method, Response};
 use skep_api_types::Empty;
-use skep_api_types::container::{Container, CreateResponse, HostConfig, Processes, UpdateResponse, WaitResponse};
+use skep_api_types::container::{
+    Container, CreateResponse, HostConfig, PortBinding, Processes, UpdateResponse, WaitResponse,
+};
+use skep_api_types::service::Service;
+use skep_model::port::PublishMode;
 
 use super::exec::{ExecArgs, exec};
 use super::files::{self, CommitArgs, CopyArgs};
@@ -17,7 +22,7 @@ use super::logs::LogsArgs;
 use super::prune::{self, PruneArgs};
 use super::run::{ContainerCreateArgs, ResourceLimitArgs, create_request, restart_policy};
 use super::selection::ApplicationArg;
-use super::service::state;
+use super::service::state::{self, Verb};
 use super::stats::StatsArgs;
 use super::system::PsArgs;
 use crate::client::{Client, escape, is_not_found, read_json};
@@ -44,11 +49,11 @@ pub(crate) enum ContainerCommand {
     Exec(ExecArgs),
     /// Attach local standard input, output, and error streams to a running container
     Attach(AttachArgs),
-    /// Start stopped containers or services
+    /// Start stopped containers, services or an application
     Start(StartArgs),
-    /// Stop running containers or services
+    /// Stop running containers, services or an application
     Stop(StopArgs),
-    /// Restart containers or services
+    /// Restart containers, services or an application
     Restart(StopArgs),
     /// Kill one or more running containers
     Kill(KillArgs),
@@ -62,7 +67,7 @@ pub(crate) enum ContainerCommand {
     Rm(RmArgs),
     /// Rename a container
     Rename {
-        /// Name or ID of the container
+        /// Name or ID of a container, or name of a service or a replica such as web.2
         container: String,
         /// New name
         name: String,
@@ -79,7 +84,7 @@ pub(crate) enum ContainerCommand {
     },
     /// List port mappings for the container
     Port {
-        /// Name or ID of the container
+        /// Name or ID of a container, or name of a service or a replica such as web.2
         container: String,
         /// Only show the mappings of this container port, as PORT[/PROTOCOL]
         port: Option<String>,
@@ -92,7 +97,7 @@ pub(crate) enum ContainerCommand {
     Cp(CopyArgs),
     /// Inspect changes to files or directories on a container's filesystem
     Diff {
-        /// Name or ID of the container
+        /// Name or ID of a container, or name of a service or a replica such as web.2
         container: String,
     },
     /// Export a container's filesystem as a tar archive
@@ -100,7 +105,7 @@ pub(crate) enum ContainerCommand {
         /// Write to a file, instead of STDOUT
         #[arg(short, long, value_name = "FILE")]
         output: Option<std::path::PathBuf>,
-        /// Name or ID of the container
+        /// Name or ID of a container, or name of a service or a replica such as web.2
         name: String,
     },
     /// Create a new image from a container's changes
@@ -128,7 +133,7 @@ pub(crate) struct AttachArgs {
     no_stdin: bool,
     #[command(flatten)]
     keys: AttachOptions,
-    /// Name or ID of the container
+    /// Name or ID of a container, or name of a service or a replica such as web.2
     container: String,
 }
 
@@ -144,7 +149,7 @@ pub(crate) struct AttachOptions {
 }
 
 #[derive(clap::Args)]
-#[command(mut_arg("containers", |arg| arg.help("Names or IDs of containers, or names of services")))]
+#[command(mut_arg("containers", optional_with_application))]
 pub(crate) struct StartArgs {
     #[command(flatten)]
     application: ApplicationArg,
@@ -186,13 +191,13 @@ pub(crate) struct RunArgs {
 /// One or more containers, by name or ID.
 #[derive(clap::Args)]
 pub(crate) struct ContainerNameArgs {
-    /// Names or IDs of the containers
+    /// Names or IDs of containers, or names of services
     #[arg(required = true)]
     pub(crate) containers: Vec<String>,
 }
 
 #[derive(clap::Args)]
-#[command(mut_arg("containers", |arg| arg.help("Names or IDs of containers, or names of services")))]
+#[command(mut_arg("containers", optional_with_application))]
 pub(crate) struct StopArgs {
     #[command(flatten)]
     application: ApplicationArg,
@@ -230,6 +235,21 @@ pub(crate) struct RmArgs {
     names: ContainerNameArgs,
 }
 
+/// Lets a command go without names. [`whole_application`] then requires `-p`, which may precede the command.
+fn optional_with_application(containers: clap::Arg) -> clap::Arg {
+    containers.required(false).help("Names or IDs of containers, or names of services [default with -p: all services]")
+}
+
+/// Returns the application that a command without names means. The directory is not enough: a script's `$(…)` can be empty.
+fn whole_application(application: &ApplicationArg, verb: Verb) -> anyhow::Result<String> {
+    anyhow::ensure!(
+        application.project_name.is_some(),
+        "name the containers or services to {}, or a whole application with -p NAME",
+        verb.as_str()
+    );
+    application.name()
+}
+
 pub(crate) async fn run(client: &Client, command: ContainerCommand) -> anyhow::Result<ExitCode> {
     let done = match command {
         ContainerCommand::Run(args) => {
@@ -241,8 +261,8 @@ pub(crate) async fn run(client: &Client, command: ContainerCommand) -> anyhow::R
         ContainerCommand::Exec(args) => return exec(client, args).await,
         ContainerCommand::Attach(args) => return attach(client, &args).await,
         ContainerCommand::Start(args) => return start(client, &args).await,
-        ContainerCommand::Stop(args) => return stop(client, &args, "stop").await,
-        ContainerCommand::Restart(args) => return stop(client, &args, "restart").await,
+        ContainerCommand::Stop(args) => return stop(client, &args, Verb::Stop).await,
+        ContainerCommand::Restart(args) => return stop(client, &args, Verb::Restart).await,
         ContainerCommand::Kill(args) => return kill(client, &args).await,
         ContainerCommand::Pause(names) => return pause(client, &names, "pause").await,
         ContainerCommand::Unpause(names) => return pause(client, &names, "unpause").await,
@@ -409,7 +429,7 @@ async fn follow(
 }
 
 async fn attach(client: &Client, args: &AttachArgs) -> anyhow::Result<ExitCode> {
-    let path = format!("/containers/{}", escape(&args.container));
+    let path = format!("/containers/{}", escape(&Names::new(client).container(&args.container).await?));
     let Container { state, config, .. } = client.get(&format!("{path}/json")).await?;
     anyhow::ensure!(state.running, "cannot attach to container {}: it is not running", args.container);
     let streams = AttachedStreams::new(config.tty, config.open_stdin && !args.no_stdin);
@@ -417,16 +437,6 @@ async fn attach(client: &Client, args: &AttachArgs) -> anyhow::Result<ExitCode> 
     let wait_response = client.send(Method::POST, &format!("{path}/wait")).await?;
     follow(client, &path, &streams, args.keys.sig_proxy && !streams.tty, connection).await?;
     wait_for_exit(client, &path, &streams, wait_response).await
-}
-
-/// Sends a request for each container. Continues after an error, but then returns a failure code.
-async fn send_to_each(
-    client: &Client,
-    names: &ContainerNameArgs,
-    method: Method,
-    path: impl Fn(&str) -> String,
-) -> anyhow::Result<ExitCode> {
-    for_each_name(names, async |name| client.send(method.clone(), &path(&escape(name))).await.map(drop)).await
 }
 
 /// Runs `action` for each name, and prints the name. Continues after an error, but then returns a
@@ -449,6 +459,11 @@ async fn for_each_name(
 }
 
 async fn start(client: &Client, args: &StartArgs) -> anyhow::Result<ExitCode> {
+    if args.names.containers.is_empty() {
+        let application = whole_application(&args.application, Verb::Start)?;
+        anyhow::ensure!(!args.attach && !args.interactive, "cannot attach to an application: use 'skep logs -f'");
+        return state::change_application(client, &application, Verb::Start).await.map(|()| ExitCode::SUCCESS);
+    }
     if !args.attach && !args.interactive {
         let names = args.application.resolver(client)?;
         return for_each_name(&args.names, async |name| match names.resolve(name).await? {
@@ -461,6 +476,12 @@ async fn start(client: &Client, args: &StartArgs) -> anyhow::Result<ExitCode> {
     let [name] = args.names.containers.as_slice() else {
         anyhow::bail!("cannot attach to several containers: specify only one, or remove --attach and --interactive")
     };
+    if let Target::Service(service) = Names::new(client).resolve(name).await? {
+        let name = &service.name;
+        anyhow::bail!(
+            "cannot attach to service {name} while it starts: run 'skep start {name}', then 'skep attach {name}'"
+        );
+    }
     let path = format!("/containers/{}", escape(name));
     let Container { config, .. } = client.get(&format!("{path}/json")).await?;
     let streams = AttachedStreams::new(config.tty, config.open_stdin && args.interactive);
@@ -475,61 +496,99 @@ async fn update(client: &Client, args: &ContainerUpdateArgs) -> anyhow::Result<E
         changes.restart_policy = restart_policy(policy)?;
     }
     anyhow::ensure!(changes != HostConfig::default(), "nothing to update: specify a resource limit or --restart");
-    let mut code = ExitCode::SUCCESS;
-    for name in &args.names.containers {
-        match client.post_json(&format!("/containers/{}/update", escape(name)), &changes).await {
-            Ok(UpdateResponse { warnings }) => {
-                warnings.iter().for_each(print_warning);
-                print_line(name)?;
-            }
-            Err(error) => {
-                print_error(&error);
-                code = ExitCode::FAILURE;
-            }
+    let names = Names::new(client);
+    for_each_name(&args.names, async |name| {
+        for (client, container) in names.resolve(name).await?.locate(client)? {
+            let path = format!("/containers/{}/update", escape(&container));
+            let UpdateResponse { warnings } = client.post_json(&path, &changes).await?;
+            warnings.iter().for_each(print_warning);
         }
-    }
-    Ok(code)
+        Ok(())
+    })
+    .await
 }
 
-async fn stop(client: &Client, args: &StopArgs, verb: &str) -> anyhow::Result<ExitCode> {
+async fn stop(client: &Client, args: &StopArgs, verb: Verb) -> anyhow::Result<ExitCode> {
     let time = args.timeout.map(|time| format!("t={time}&")).unwrap_or_default();
     let signal = args.signal.as_ref().map(|signal| format!("signal={}", escape(signal))).unwrap_or_default();
+    if args.names.containers.is_empty() {
+        let application = whole_application(&args.application, verb)?;
+        anyhow::ensure!(
+            time.is_empty() && signal.is_empty(),
+            "--timeout and --signal do not apply to services: each uses its own stop grace period and stop signal"
+        );
+        return state::change_application(client, &application, verb).await.map(|()| ExitCode::SUCCESS);
+    }
+
     let names = args.application.resolver(client)?;
     let stop_one = async |name: &str| match names.resolve(name).await? {
         // A single replica restarts in its container.
-        Target::Service(service) if verb == "stop" || service.replica.is_none() => {
+        Target::Service(service) if verb == Verb::Stop || service.replica.is_none() => {
             anyhow::ensure!(
                 time.is_empty() && signal.is_empty(),
                 "--timeout and --signal do not apply to service {}: it uses its own stop grace period and stop signal",
                 service.name
             );
-            if verb == "stop" {
+            if verb == Verb::Stop {
                 state::stop(client, &Names::new(client), &service).await
             } else {
                 state::restart(client, &service).await
             }
         }
-        target => client.post(&format!("/containers/{}/{verb}?{time}{signal}", escape(&target.container()?))).await,
+        target => {
+            let container = escape(&target.container()?);
+            client.post(&format!("/containers/{container}/{}?{time}{signal}", verb.as_str())).await
+        }
     };
     for_each_name(&args.names, stop_one).await
 }
 
 async fn kill(client: &Client, args: &KillArgs) -> anyhow::Result<ExitCode> {
     let signal = escape(&args.signal);
-    send_to_each(client, &args.names, Method::POST, |name| format!("/containers/{name}/kill?signal={signal}")).await
+    let names = Names::new(client);
+    for_each_name(&args.names, async |name| {
+        for container in names.containers(name).await? {
+            client.post(&format!("/containers/{}/kill?signal={signal}", escape(&container))).await?;
+        }
+        Ok(())
+    })
+    .await
 }
 
-async fn pause(client: &Client, names: &ContainerNameArgs, verb: &str) -> anyhow::Result<ExitCode> {
-    send_to_each(client, names, Method::POST, |name| format!("/containers/{name}/{verb}")).await
+async fn pause(client: &Client, args: &ContainerNameArgs, verb: &str) -> anyhow::Result<ExitCode> {
+    let names = Names::new(client);
+    for_each_name(args, async |name| {
+        for (client, container) in names.resolve(name).await?.locate(client)? {
+            client.post(&format!("/containers/{}/{verb}", escape(&container))).await?;
+        }
+        Ok(())
+    })
+    .await
 }
 
 async fn rm(client: &Client, args: &RmArgs) -> anyhow::Result<ExitCode> {
     let options = format!("force={}&v={}&link={}", args.force, args.volumes, args.link);
-    // The API expects the slash in the name of a link unescaped.
-    let path = |name: &str| if args.link { name.replace("%2F", "/") } else { name.to_owned() };
+    let names = Names::new(client);
+    let remove = async |name: &str| {
+        if args.link {
+            // The API expects the slash in the name of a link unescaped.
+            return client.delete(&format!("/containers/{}?{options}", escape(name).replace("%2F", "/"))).await;
+        }
+        let containers = match names.resolve(name).await {
+            Ok(target) => target.locate(client)?,
+            // The services of other applications with this short name are not meant.
+            Err(_) if args.force => vec![(client.clone(), name.to_owned())],
+            Err(error) => return Err(error),
+        };
+        for (client, container) in containers {
+            client.delete(&format!("/containers/{}?{options}", escape(&container))).await?;
+        }
+        Ok(())
+    };
+
     let mut failures = CollectedErrors::default();
     for name in &args.names.containers {
-        let removed = client.delete(&format!("/containers/{}?{options}", path(&escape(name)))).await;
+        let removed = remove(name).await;
         // With --force, a container that does not exist is no error, so that scripts can be repeated.
         let is_missing = args.force && removed.as_ref().is_err_and(is_not_found);
         if is_missing {
@@ -542,15 +601,22 @@ async fn rm(client: &Client, args: &RmArgs) -> anyhow::Result<ExitCode> {
 }
 
 async fn rename(client: &Client, old: &str, new: &str) -> anyhow::Result<()> {
-    let path = format!("/containers/{}/rename?name={}", escape(old), escape(new));
-    client.post(&path).await
+    let (client, old) = Names::new(client).locate(old).await?;
+    client.post(&format!("/containers/{}/rename?name={}", escape(&old), escape(new))).await
 }
 
-async fn wait(client: &Client, names: &ContainerNameArgs) -> anyhow::Result<()> {
-    for name in &names.containers {
-        let wait_response = client.send(Method::POST, &format!("/containers/{}/wait", escape(name))).await?;
-        let end: WaitResponse = read_json(wait_response).await?;
-        print_line(&end.status_code.to_string())?;
+async fn wait(client: &Client, args: &ContainerNameArgs) -> anyhow::Result<()> {
+    let names = Names::new(client);
+    for name in &args.containers {
+        // Ask for all replicas first: the container of one may be gone by the time that another has ended.
+        let mut responses = Vec::new();
+        for container in names.containers(name).await? {
+            responses.push(client.send(Method::POST, &format!("/containers/{}/wait", escape(&container))).await?);
+        }
+        for response in responses {
+            let end: WaitResponse = read_json(response).await?;
+            print_line(&end.status_code.to_string())?;
+        }
     }
     Ok(())
 }
@@ -563,14 +629,14 @@ async fn top(client: &Client, container: &str, options: &str) -> anyhow::Result<
 }
 
 async fn port(client: &Client, container: &str, only: Option<&str>) -> anyhow::Result<()> {
-    let found: Container = client.get(&format!("/containers/{}/json", escape(container))).await?;
+    let ports = published_ports(client, &Names::new(client).resolve(container).await?).await?;
     let only = only.map(super::run::with_protocol);
     let mut shown = false;
-    for (port, bindings) in &found.network_settings.ports {
+    for (port, bindings) in &ports {
         if only.as_ref().is_some_and(|only| only != port) {
             continue;
         }
-        for binding in bindings.iter().flatten() {
+        for binding in bindings {
             let prefix = if only.is_some() { String::new() } else { format!("{port} -> ") };
             print_line(&format!("{prefix}{}", socket(&binding.host_ip, &binding.host_port)))?;
             shown = true;
@@ -578,4 +644,27 @@ async fn port(client: &Client, container: &str, only: Option<&str>) -> anyhow::R
     }
     anyhow::ensure!(shown || only.is_none(), "container {container} does not publish {}", only.unwrap_or_default());
     Ok(())
+}
+
+/// Returns the ports of a container or a service, such as `80/tcp`, each with the addresses at which it is published.
+async fn published_ports(client: &Client, target: &Target) -> anyhow::Result<BTreeMap<String, Vec<PortBinding>>> {
+    let mut ports: BTreeMap<String, Vec<PortBinding>> = BTreeMap::new();
+    if let Target::Service(service) = target {
+        // No container knows the ports of the routing mesh.
+        let Service { endpoint, .. } = client.get(&format!("/services/{}", service.id)).await?;
+        for port in endpoint.ports.iter().filter(|port| port.publish_mode == PublishMode::Ingress) {
+            let host_ip = port.host_ip.unwrap_or(std::net::Ipv4Addr::UNSPECIFIED).to_string();
+            let binding = PortBinding { host_ip, host_port: port.published_port.to_string() };
+            ports.entry(format!("{}/{}", port.target_port, port.protocol.as_str())).or_default().push(binding);
+        }
+        if endpoint.ports.iter().all(|port| port.publish_mode == PublishMode::Ingress) {
+            return Ok(ports);
+        }
+    }
+
+    let found: Container = client.get(&format!("/containers/{}/json", escape(&target.container()?))).await?;
+    for (port, bindings) in found.network_settings.ports {
+        ports.entry(port).or_default().extend(bindings.into_iter().flatten());
+    }
+    Ok(ports)
 }

@@ -7,6 +7,7 @@ mod directories;
 mod images;
 pub(super) mod new_volumes;
 pub(super) mod removal;
+pub(super) mod run;
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
@@ -31,9 +32,9 @@ use skep_model::{ConfigId, SecretBytes, SecretId, ServiceSpec};
 pub(super) use self::images::ResolveImagePolicy;
 use self::new_volumes::AnswerArgs;
 use super::build::FilesRead;
+use super::digests::{resolve_digest, with_digest};
 use super::releases::print_changes;
 use super::risks::{self, ConsentArgs};
-use super::service::{resolve_digest, with_digest};
 use crate::client::{Client, needs_confirmation};
 use crate::confirmation::confirm;
 use crate::converge::release::application_path;

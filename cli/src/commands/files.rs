@@ -13,6 +13,7 @@ use skep_api_types::container::{FilesystemChange, PathStat};
 
 use super::selection::ApplicationArg;
 use crate::client::{Client, escape, read_json};
+use crate::names::Names;
 use crate::output::{print_line, print_note};
 use crate::pipes::{Body, read_body_with, streamed_body, write_body, write_to};
 
@@ -55,7 +56,7 @@ pub(crate) struct CommitArgs {
     /// Disable pausing the container during commit
     #[arg(long, conflicts_with = "pause")]
     no_pause: bool,
-    /// Name or ID of the container
+    /// Name or ID of a container, or name of a service or a replica such as web.2
     container: String,
     /// Name of the new image, with an optional tag
     #[arg(default_value = "", hide_default_value = true)]
@@ -241,7 +242,8 @@ async fn stat(client: &Client, name: &str, path: &str) -> anyhow::Result<Option<
 }
 
 pub(crate) async fn diff(client: &Client, container: &str) -> anyhow::Result<()> {
-    let changes: Vec<FilesystemChange> = client.get(&format!("/containers/{}/changes", escape(container))).await?;
+    let (client, container) = Names::new(client).locate(container).await?;
+    let changes: Vec<FilesystemChange> = client.get(&format!("/containers/{}/changes", escape(&container))).await?;
     for FilesystemChange { path, kind } in changes {
         let kind = match kind {
             0 => "C",
@@ -254,13 +256,15 @@ pub(crate) async fn diff(client: &Client, container: &str) -> anyhow::Result<()>
 }
 
 pub(crate) async fn export(client: &Client, container: &str, output: Option<&Path>) -> anyhow::Result<()> {
-    write_to(client.send(Method::GET, &format!("/containers/{}/export", escape(container))).await?, output).await
+    let (client, container) = Names::new(client).locate(container).await?;
+    write_to(client.send(Method::GET, &format!("/containers/{}/export", escape(&container))).await?, output).await
 }
 
 pub(crate) async fn commit(client: &Client, args: &CommitArgs) -> anyhow::Result<()> {
+    let (client, container) = Names::new(client).locate(&args.container).await?;
     let mut query = format!(
         "container={}&repo={}&author={}&comment={}&pause={}",
-        escape(&args.container),
+        escape(&container),
         escape(&args.image),
         escape(&args.author),
         escape(&args.message),

@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use crate::client::{Client, escape};
+use crate::names::{Names, Target};
 use crate::output::FormatArg;
 
 #[derive(clap::Args)]
@@ -58,14 +59,28 @@ async fn find(client: &Client, kinds: &[&(&str, &str, &str)], name: &str, query:
     let mut first = None;
     for (kind, before, after) in kinds {
         // The API expects the slashes in image names unescaped.
-        let name = if *kind == "image" { name.to_owned() } else { escape(name) };
-        match client.get_unparsed(&format!("{before}{name}{after}?{query}")).await {
+        let escaped = if *kind == "image" { name.to_owned() } else { escape(name) };
+        match client.get_unparsed(&format!("{before}{escaped}{after}?{query}")).await {
             Ok(value) => return Ok(value),
             Err(error) => drop(first.get_or_insert(error)),
+        }
+        if *kind == "container"
+            && let Some(container) = container_of_service(client, name, kinds.len() == 1).await
+        {
+            return client.get_unparsed(&format!("{before}{}{after}?{query}", escape(&container))).await;
         }
     }
     match (first, kinds) {
         (Some(error), [_]) => Err(error),
         _ => anyhow::bail!("no such object: {name}"),
     }
+}
+
+/// Returns the container of the service that `name` means, if any. Unless the user `wants_container`, the full name of a
+/// service means the service itself, as in Docker.
+async fn container_of_service(client: &Client, name: &str, wants_container: bool) -> Option<String> {
+    // Ignore errors: the name may be that of another kind of object.
+    let target = Names::new(client).resolve(name).await.ok()?;
+    let is_meant = matches!(&target, Target::Service(service) if wants_container || service.name != name);
+    target.container().ok().filter(|_| is_meant)
 }

@@ -10,6 +10,7 @@ use skep_api_types::network::{
 use super::prune::{self, PruneArgs};
 use super::values::to_map;
 use crate::client::{Client, escape, is_not_found};
+use crate::names::Names;
 use crate::output::{CollectedErrors, FormatArg, ListArgs, OutputArg, print_line, short_id};
 
 #[derive(clap::Subcommand)]
@@ -201,10 +202,16 @@ pub(crate) async fn run(client: &Client, command: NetworkCommand) -> anyhow::Res
                 gw_priority,
                 ..EndpointSettings::default()
             };
+            let (client, container) = Names::new(client).locate(&container).await?;
             let request = ConnectRequest { container, endpoint_config };
             client.update(&format!("/networks/{}/connect", escape(&network)), &request).await
         }
         NetworkCommand::Disconnect { force, network, container } => {
+            // With --force, the container need not exist.
+            let (client, container) = match Names::new(client).locate(&container).await {
+                Err(_) if force => (client.clone(), container),
+                resolved => resolved?,
+            };
             let request = DisconnectRequest { container, force };
             client.update(&format!("/networks/{}/disconnect", escape(&network)), &request).await
         }

@@ -159,6 +159,21 @@ impl ProjectSelectionArgs {
         sources.environment_entry(self.names.env.as_deref()).ok()??.context
     }
 
+    /// Returns whether the user has named the Compose files.
+    pub(crate) const fn names_files(&self) -> bool {
+        !self.file.is_empty()
+    }
+
+    /// Returns whether there are Compose files.
+    pub(super) fn has_files(&self) -> bool {
+        self.names_files() || self.outline().is_ok()
+    }
+
+    /// Returns whether the Compose files themselves have a service. This does not read the files that they include.
+    pub(super) fn has_service(&self, key: &str) -> bool {
+        self.outline().is_ok_and(|sources| sources.has_service(key))
+    }
+
     /// Returns the name of the application, without converting the files.
     pub(super) fn application(&self) -> anyhow::Result<String> {
         let env = self.names.env.as_deref();

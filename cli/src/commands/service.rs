@@ -23,7 +23,6 @@ use skep_model::port::PortConfig;
 use skep_model::task::{RestartCondition, RestartPolicy};
 use skep_model::{ServiceMode, ServiceSpec};
 use spec::ServiceCreateArgs;
-pub(super) use spec::{resolve_digest, with_digest};
 use update::{ServiceUpdateArgs, update};
 
 use crate::client::{Client, read_json};
@@ -71,7 +70,10 @@ pub(crate) enum ServiceCommand {
     },
     /// Run a command in a one-off container with the image, variables, secrets, networks and volumes
     /// of a service
-    Run(one_off::ServiceRunArgs),
+    ///
+    /// A deployed service runs as it is deployed. Any other service of the Compose files, also one of a profile, is built
+    /// if needed, and runs without a release.
+    Run(Box<one_off::ServiceRunArgs>),
     /// Run a scheduled job now
     Trigger(schedule::TriggerArgs),
     /// List the latest runs of a scheduled job, or show the output of one
@@ -143,7 +145,7 @@ impl ServiceCommand {
 pub(crate) async fn run(client: &Client, mut command: ServiceCommand) -> anyhow::Result<ExitCode> {
     command.expand_names(client).await?;
     let done = match command {
-        ServiceCommand::Run(args) => return one_off::run(client, args).await,
+        ServiceCommand::Run(args) => return one_off::run(client, *args).await,
         ServiceCommand::Trigger(args) => return schedule::trigger(client, args).await,
         ServiceCommand::Runs(args) => schedule::list_runs(client, args).await,
         ServiceCommand::Create(args) => create(client, *args).await,

@@ -239,6 +239,40 @@ pub(super) async fn submit_preview(
     submit(client, &project, &options, interrupts, report).await
 }
 
+/// The options of `skep service run` that apply when it reads the service from the Compose files.
+#[derive(clap::Args)]
+pub(crate) struct FromFilesArgs {
+    #[command(flatten)]
+    pub(crate) select: ProjectSelectionArgs,
+    /// Use the service as the Compose files describe it, even if it is deployed, and build its image
+    #[arg(long)]
+    pub(super) build: bool,
+    /// Create a new volume empty, even if it seems to replace one with data
+    #[arg(long)]
+    new_volumes: bool,
+    #[command(flatten)]
+    consent: ConsentArgs,
+}
+
+impl FromFilesArgs {
+    /// Returns the project with only the service `key`, even if its profile is not enabled, and the options to deploy it.
+    pub(super) fn read(&self, key: &str) -> anyhow::Result<(ComposeProject, Options)> {
+        // This refuses the name of an environment, which would get the values of the main application.
+        self.select.context()?;
+        let args = DeployArgs {
+            services: vec![key.to_owned()],
+            no_deps: true,
+            build: self.build,
+            answers: AnswerArgs::without_renames(self.new_volumes),
+            consent: self.consent.clone(),
+            ..DeployArgs::default()
+        };
+        let WatchedProject { mut project, id, .. } = WatchedProject::read(&self.select, &args.services)?;
+        apply_options(&mut project, &args)?;
+        Ok((project, args.options(id, false, RolloutOptions::default())))
+    }
+}
+
 /// Builds the images, and sends the deployment.
 async fn submit(
     client: &Client,

@@ -5,6 +5,7 @@
 //! - `sharing` decides which replicas share a volume.
 //! - `internal_networks` closes the services whose networks are all internal.
 //! - `deployment` turns the files of a user into a release, and `rotation` does so for a new secret.
+//! - `runs` runs one service of the files once, without a release.
 //! - `rollback` returns to an earlier release or to its code, for a user or after a failure.
 //! - `traffic` defers the changes that would send traffic to something that does not work yet.
 //! - `versions` keeps the versions of secrets and configs.
@@ -39,6 +40,7 @@ mod request;
 pub(crate) mod rollback;
 pub mod rollout;
 pub(crate) mod rotation;
+pub(crate) mod runs;
 pub(crate) mod services;
 mod sharing;
 pub(crate) mod temporary;
@@ -48,12 +50,12 @@ pub(crate) mod traffic;
 mod versions;
 
 pub(crate) use self::dry_run::transaction_for;
-pub use self::dry_run::{DryRun, dry_run, dry_run_rollback};
+pub use self::dry_run::{DryRun, dry_run, dry_run_one_off, dry_run_rollback};
 pub use self::removal::volumes_of;
 pub use self::request::{Deployment, LocalTag, Notes, RolloutOptions, ServiceRequest, WantedImage, kept_image};
 pub use self::rollback::default_target;
 pub use self::rollout::progress;
 pub use self::services::running_spec;
-pub use crate::queries::releases::{changes_since, release, releases, services_of};
+pub use crate::queries::releases::{changes_since, follows_compose, release, releases, services_of};
 pub use crate::services::orchestrator::forecast::ServiceForecast;
 pub use crate::services::orchestrator::readiness::{Readiness, ServiceProgress};

@@ -36,7 +36,8 @@ use crate::applications::image_check;
 use crate::applications::preview_deployment::check_service;
 use crate::applications::previews::{self, PreviewCommand};
 use crate::applications::{
-    Deployment, Notes, RolloutOptions, deployment, internal_networks, removal, rollback, rotation, services, traffic,
+    Deployment, Notes, RolloutOptions, deployment, internal_networks, removal, rollback, rotation, runs, services,
+    traffic,
 };
 use crate::managed_volumes::{self, TargetCommand, VolumeCommand};
 use crate::nodes::quorum::Quorum;
@@ -340,6 +341,11 @@ pub enum Command {
         id: NodeId,
         options: DrainOptions,
     },
+    /// Like `CreateOneOff`, for the only service of a deployment. It creates no release.
+    RunService {
+        deployment: Box<Deployment>,
+        spec: OneOffSpec,
+    },
 }
 
 impl Command {
@@ -348,6 +354,7 @@ impl Command {
         match self {
             Self::CreateService { .. }
             | Self::CreateOneOff { .. }
+            | Self::RunService { .. }
             | Self::CreateSecret { .. }
             | Self::CreateConfig { .. }
             | Self::CreateNetwork { .. }
@@ -508,6 +515,7 @@ fn authorize(tables: &Tables, rights: &Rights, command: &Command) -> Result<(), 
         | Command::CreateSecret { .. }
         | Command::CreateConfig { .. }
         | Command::Deploy { .. }
+        | Command::RunService { .. }
         | Command::PauseRoutes { .. }
         | Command::RecordImages { .. } => None,
         _ => return Err(ControlError::forbidden("only admins may use this command")),
@@ -534,9 +542,8 @@ fn apply(
             draft.change(|tables, tx| service::create(tables, tx, ServiceId::from_u128(new), owner, spec))
         }
         Command::UpdateService { id, version, change } => update_service(draft, rights, principal, id, version, change),
-        Command::CreateOneOff { service, spec } => draft.change(|tables, tx| {
-            one_off::create(tables, tx, ServiceId::from_u128(new), service, rights.author(), spec)
-        }),
+        Command::CreateOneOff { service, spec } => runs::of_service(draft, rights, new, service, spec),
+        Command::RunService { deployment, spec } => runs::of_deployment(draft, rights, new, &deployment, &spec),
         Command::CreateSecret { application, spec } => {
             let owner = rights.owner_for(draft, application.as_deref(), &spec.name)?;
             draft.change(|tables, tx| {
@@ -745,6 +752,7 @@ fn fill(
         Command::CreateService { .. }
         | Command::UpdateService { .. }
         | Command::CreateOneOff { .. }
+        | Command::RunService { .. }
         | Command::CreateSecret { .. }
         | Command::CreateConfig { .. }
         | Command::CreateNetwork { .. }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use skep_model::application::{Origin, ReleaseReason, ReleaseState};
+use skep_model::one_off::OneOffSpec;
 use skep_model::project::{Project, UsedValues, VolumeQuestion};
 use skep_model::risk::{Risk, RiskId};
 use skep_model::units::Nanos;
@@ -70,6 +71,17 @@ pub struct DeployRequest {
     /// The client's own warnings. The release keeps them, so that the next deployment need not repeat them.
     pub warnings: BTreeSet<String>,
     pub options: RolloutOptions,
+}
+
+/// The request to run a service of a Compose file once.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RunRequest {
+    #[serde(flatten)]
+    pub container: OneOffSpec,
+    /// The deployment of this service alone. The other services of the files are `Unselected`.
+    pub deployment: DeployRequest,
 }
 
 /// Returns whether all networks of a service are among the `declared` ones, and are internal. `skep up` publishes no

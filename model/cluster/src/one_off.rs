@@ -31,7 +31,7 @@ pub struct OneOffSpec {
 /// The job only exists while the manager that serves its client renews a lease.
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]
 pub struct OneOff {
-    /// The service from which the settings were copied.
+    /// The service from which the settings were copied. If they come from a Compose file, this can be the job itself.
     pub origin: ServiceId,
     /// The slot of `origin` whose volumes the container uses.
     pub slot: Slot,

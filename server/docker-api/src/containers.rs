@@ -3,6 +3,7 @@
 pub(super) mod attach;
 pub(super) mod change;
 mod checks;
+mod compose;
 pub(super) mod create;
 mod describe;
 mod devices;

@@ -3,7 +3,7 @@
 pub(crate) mod access;
 mod differences;
 mod directories;
-mod docker_conflicts;
+pub(crate) mod docker_conflicts;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -85,6 +85,12 @@ routes! {
     /// Encrypts values, so that only a deployment of this application to this cluster can use them.
     post "/applications/{name}/seal" (DEPLOYER.when(Condition::OwnApplication)) => sealing::seal
         [body: api::application::SealRequest, returns: api::application::Sealed];
+    /// Checks the run of a service that need not be deployed, and returns what the client still has to provide.
+    post "/applications/{name}/services/{id}/plan" (DEPLOYER.when(Condition::OwnApplication))
+        => services::from_files::plan [body: api::application::RunRequest, returns: api::application::Changes];
+    /// Creates a one-off container of a service that need not be deployed. It is removed when the client disconnects.
+    post "/applications/{name}/services/{id}/run" (DEPLOYER.when(Condition::OwnApplication))
+        => services::from_files::run [body: api::application::RunRequest, streams: api::commands::OneOffStatus];
     /// Starts or finishes the rotation of the key for sealed values.
     post "/sealing-key" (ADMIN) => sealing::rotate_key [body: api::application::SealingKeyRequest];
     /// Returns the latest entries in the audit logs of all nodes.

@@ -15,8 +15,8 @@ use skep_model::container::Mount;
 use skep_model::service::DependencyCondition;
 
 use crate::client::Client;
+use crate::commands::digests::{resolve_digest, with_digest};
 use crate::commands::image::pull_for_run;
-use crate::commands::service::{resolve_digest, with_digest};
 use crate::output::{print_line, print_warning};
 
 /// The policy for resolving an image's name to its current digest.

@@ -148,6 +148,11 @@ async fn writer(client: &Client, services: &[ServiceRequest], dir: &Path) -> Wri
 }
 
 impl AnswerArgs {
+    /// Returns the answers of a command that cannot give a volume the data of another.
+    pub(in crate::commands) const fn without_renames(new_volumes: bool) -> Self {
+        Self { keep_data: false, new_volumes }
+    }
+
     pub(super) const fn has_answer(self) -> bool {
         self.keep_data || self.new_volumes
     }
@@ -180,7 +185,7 @@ impl AnswerArgs {
     }
 }
 
-fn introduce(question: &VolumeQuestion) -> String {
+pub(super) fn introduce(question: &VolumeQuestion) -> String {
     let mut lines = vec![format!("Volume {} is new, and would start without the data of", question.volume)];
     lines.extend((1..).zip(&question.predecessors).map(|(number, it)| format!("  {number}. {}", it.description)));
     lines.iter().map(|line| escape_controls(line)).collect::<Vec<_>>().join("\n")

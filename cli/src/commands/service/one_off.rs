@@ -3,18 +3,22 @@
 use std::process::ExitCode;
 
 use futures::{Stream, StreamExt as _};
-use hyper::Method;
+use hyper::body::Incoming;
+use hyper::{Method, Response};
 use skep_api_types::Empty;
 use skep_api_types::commands::OneOffStatus;
 use skep_api_types::container::WaitResponse;
 use skep_model::TaskState;
 use skep_model::one_off::OneOffSpec;
 
-use crate::client::{Client, escape, read_json};
+use crate::client::{Client, escape, is_not_found, read_json};
 use crate::commands::command_line::CommandLine;
-use crate::commands::selection::ApplicationArg;
+use crate::commands::deployment;
+use crate::commands::init::ensure_cluster;
+use crate::commands::up::FromFilesArgs;
 use crate::commands::values::{environment, words};
-use crate::output::print_error;
+use crate::names::Names;
+use crate::output::{print_error, with_output_on_stderr};
 use crate::progress::for_each_object;
 use crate::streams::{AttachedStreams, exit_code, forward_signals, has_terminal};
 
@@ -28,7 +32,7 @@ const NOT_STARTED_EXIT_CODE: u8 = 125;
 #[command(mut_arg("environment", crate::commands::selection::only_before_command))]
 pub(crate) struct ServiceRunArgs {
     #[command(flatten)]
-    application: ApplicationArg,
+    pub(crate) files: FromFilesArgs,
     /// Set an environment variable; without a value, the client's value is used (repeatable)
     #[arg(short, long = "env", value_name = "NAME[=VALUE]")]
     env: Vec<String>,
@@ -53,6 +57,9 @@ pub(crate) struct ServiceRunArgs {
     /// Accepted for compatibility with docker; the container is always removed
     #[arg(long, hide = true)]
     rm: bool,
+    /// Accepted for compatibility with docker; no other service is ever started
+    #[arg(long, hide = true)]
+    no_deps: bool,
     #[command(flatten)]
     line: CommandLine,
 }
@@ -61,7 +68,6 @@ pub(super) async fn run(client: &Client, args: ServiceRunArgs) -> anyhow::Result
     let streams = AttachedStreams::new(args.tty || (!args.no_tty && has_terminal()), true);
     streams.check()?;
     crate::commands::selection::check_variables(&args.env, "service run")?;
-    let service = args.application.resolver(client)?.service(&args.line.name).await?;
     let spec = OneOffSpec {
         args: args.line.command,
         entrypoint: args.entrypoint.as_deref().map(words).transpose()?.unwrap_or_default(),
@@ -69,10 +75,11 @@ pub(super) async fn run(client: &Client, args: ServiceRunArgs) -> anyhow::Result
         user: args.user,
         working_dir: args.workdir,
         tty: streams.tty,
-        replica: service.replica,
+        replica: None,
     };
     // The cluster removes the container when the connection of this response is closed.
-    let response = client.post_with_auth(&format!("/skep/v1/services/{}/run", service.id), None, &spec).await?;
+    // Standard output only gets the output of the container, which may be the dump of a database.
+    let response = with_output_on_stderr(create(client, &args.files, &args.line.name, spec)).await?;
     let (sender, mut statuses) = futures::channel::mpsc::unbounded();
     tokio::spawn(for_each_object(response, move |status: OneOffStatus| Ok(sender.unbounded_send(status)?)));
     let status = reach(&mut statuses, TaskState::Ready).await?;
@@ -84,6 +91,43 @@ pub(super) async fn run(client: &Client, args: ServiceRunArgs) -> anyhow::Result
     // Ignore errors: this request only makes the job disappear before the command returns.
     drop(client.delete(&format!("/services/{}", status.id)).await);
     code
+}
+
+/// Creates the container, from the deployed service if there is one, and otherwise from the Compose files.
+async fn create(
+    client: &Client,
+    files: &FromFilesArgs,
+    name: &str,
+    spec: OneOffSpec,
+) -> anyhow::Result<Response<Incoming>> {
+    let select = &files.select;
+    let is_in_files = select.has_service(name);
+    if is_in_files {
+        ensure_cluster(client).await?;
+    }
+
+    // A service of the files wins over another one whose full name is `name`.
+    let names = if is_in_files || select.names_files() {
+        Names::within(client, select.application()?)
+    } else {
+        select.names.resolver(client)?
+    };
+    let (key, replica) = match names.service(name).await {
+        Ok(service) if files.build => {
+            let key = service.replica.and_then(|_| name.rsplit_once('.')).map_or(name, |(key, _)| key);
+            (key, service.replica)
+        }
+        Ok(service) => {
+            let spec = OneOffSpec { replica: service.replica, ..spec };
+            return client.post_with_auth(&format!("/skep/v1/services/{}/run", service.id), None, &spec).await;
+        }
+        Err(error) if is_not_found(&error) && select.has_files() => (name, None),
+        Err(error) => return Err(error),
+    };
+
+    let (project, options) = files.read(key)?;
+    let (path, request) = deployment::run::request(client, project, &options, OneOffSpec { replica, ..spec }).await?;
+    client.post_with_auth(&path, None, &request).await
 }
 
 /// Waits until the task has reached `state`, or has a problem.

@@ -145,7 +145,7 @@ fn record_authors(tables: &Tables, application: &Application, principal: Princip
 }
 
 /// Returns the risks of a deployment, with the user's answers.
-fn find_risks(
+pub(super) fn find_risks(
     draft: &Draft<'_>,
     application: &Application,
     deployment: &Deployment,

@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_model::application::ApplicationSpec;
+use skep_model::application::{ApplicationService, ApplicationSpec};
+use skep_model::one_off::OneOffSpec;
 use skep_model::user::Principal;
-use skep_model::{Application, Release, ReleaseId, Timestamp};
+use skep_model::{Application, Release, ReleaseId, ServiceId, Timestamp};
 use skep_tables::{Tables, Transaction};
 
 use super::deployment::deploy;
 use super::request::{Deployment, Notes, RolloutOptions};
-use super::{rollback, services};
+use super::{rollback, runs, services};
 use crate::access::Rights;
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
@@ -62,6 +63,34 @@ pub fn dry_run(
         tables: after,
         now,
     })
+}
+
+/// Checks the run of a deployment's only service as the leader would. [`DryRun::after`] has its job.
+///
+/// # Errors
+///
+/// Those of [`dry_run()`]. Also `Conflict` if the container would be a second writer of a running service's files.
+pub fn dry_run_one_off(
+    tables: &Tables,
+    principal: Principal,
+    deployment: &Deployment,
+    request: &OneOffSpec,
+    now: Timestamp,
+) -> Result<DryRun, ControlError> {
+    let rights = Rights::of(tables, principal, now)?;
+    let mut draft = Draft::new(tables, now);
+    let mut notes = Notes::default();
+    let id = ServiceId::random();
+    runs::create(&mut draft, &rights, id, deployment, request, &mut notes)?;
+    let mut changed = tables.clone();
+    changed.apply_to_copy(rights.finish(draft)?)?;
+
+    let job = changed.services.get(id).expect("the job was just created");
+    let application = changed.application(job.owner).expect("the job belongs to an application").clone();
+    let before = services::running_spec(tables, &application);
+    let mut after = before.clone();
+    after.services.push(ApplicationService { spec: job.spec.clone(), ..ApplicationService::default() });
+    Ok(DryRun { is_needed: true, before, after, notes, tables: changed, application, now })
 }
 
 /// Checks a rollback as the leader would, and returns the release that it would create, with its risks.

@@ -113,14 +113,6 @@ pub(super) fn check_orphans(
     application: &Application,
     spec: &ApplicationSpec,
 ) -> Result<(), ControlError> {
-    let written = |spec: &ServiceSpec| -> BTreeSet<String> {
-        let mounts = spec.task_template.container.mounts.iter().filter(|mount| !mount.read_only);
-        let shared = mounts.filter(|mount| matches!(mount.kind, MountKind::Volume | MountKind::Bind));
-        let files = shared.filter(|other| {
-            !other.source.is_empty() && !other.source.contains("{{") && !other.source.ends_with(".sock")
-        });
-        files.map(|mount| mount.source.clone()).collect()
-    };
     let orphans = services_of(after, application).filter(|service| spec.service(&service.spec.name).is_none());
     for orphan in orphans {
         for new in spec.services.iter().map(|service| &service.spec) {
@@ -142,6 +134,15 @@ pub(super) fn check_orphans(
         }
     }
     Ok(())
+}
+
+/// Returns the volumes and the paths of hosts to which all replicas of a service can write.
+pub(super) fn written(spec: &ServiceSpec) -> BTreeSet<String> {
+    let mounts = spec.task_template.container.mounts.iter().filter(|mount| !mount.read_only);
+    let shared = mounts.filter(|mount| matches!(mount.kind, MountKind::Volume | MountKind::Bind));
+    let files = shared
+        .filter(|other| !other.source.is_empty() && !other.source.contains("{{") && !other.source.ends_with(".sock"));
+    files.map(|mount| mount.source.clone()).collect()
 }
 
 /// Frees the published ports of `existing` that another service of `spec` takes over. Two services

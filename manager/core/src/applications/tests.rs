@@ -5,6 +5,7 @@ mod internal_networks;
 mod results;
 mod risks;
 mod rollbacks;
+mod runs;
 mod traffic;
 mod tunnels;
 mod values;

@@ -21,7 +21,8 @@ pub fn release<'a>(tables: &'a Tables, application: &Application, number: u64) -
 }
 
 /// Returns whether the services of an owner come from `skep up`. A copy without a release is like its original.
-pub(crate) fn follows_compose(tables: &Tables, owner: Owner) -> bool {
+#[must_use]
+pub fn follows_compose(tables: &Tables, owner: Owner) -> bool {
     let Some(application) = tables.application(owner) else { return false };
     let original = application.original().and_then(|id| tables.applications.get(id));
     let mut current = std::iter::once(application).chain(original).filter_map(|it| release(tables, it, it.current));

@@ -10,6 +10,7 @@ use skep_tables::{Tables, Transaction};
 
 use crate::access::ownership::set_label;
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
+use crate::queries::releases::follows_compose;
 use crate::services::allocator::{self, networks_of_service};
 
 /// Networks that exist on every node. Services can use them by name.
@@ -133,6 +134,16 @@ pub(crate) fn remove(tables: &Tables, tx: &mut Transaction, id: NetworkId) -> Re
     }
     tx.delete(ObjectKey::Network(id), network.meta.version);
     Ok(Outcome::Done)
+}
+
+/// Returns what a user can do who wants a standalone container in a network that is not attachable.
+#[must_use]
+pub fn attachment_advice(tables: &Tables, network: &Network) -> &'static str {
+    if follows_compose(tables, network.owner) {
+        "it belongs to an application, so use 'skep service run SERVICE [COMMAND]'"
+    } else {
+        "create it with --attachable, or run a service in it"
+    }
 }
 
 /// Replaces the network names in a service spec with network ids, and checks that the service may

@@ -8,7 +8,7 @@ use skep_model::owner::{Author, NAMESPACE_LABEL};
 use skep_model::service::{Endpoint, EndpointMode, EndpointSpec};
 use skep_model::task::{ADDRESS_OPTION, RestartCondition, RestartPolicy, Slot};
 use skep_model::units::{ByteSize, NanoCpus};
-use skep_model::{Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec};
+use skep_model::{Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec, Timestamp};
 use skep_tables::{Tables, Transaction};
 
 use super::service_state::load;
@@ -17,40 +17,51 @@ use crate::outcome::{ControlError, Outcome};
 /// The job's name consists of at most this many characters of the service's name and of its own id.
 const NAME_PART_LENS: (usize, usize) = (48, 10);
 
+/// Creates the job of a one-off container with the settings of a deployed service.
 pub(crate) fn create(
     tables: &Tables,
     tx: &mut Transaction,
     id: ServiceId,
-    origin: ServiceId,
+    origin: &Service,
     author: Author,
     request: OneOffSpec,
-) -> Result<Outcome, ControlError> {
-    let origin = load(tables, origin)?;
-    let slot = choose_slot(tables, &origin, request.replica)?;
-    let name = &origin.spec.name;
-    let suffix = id.to_string();
-    // Without the labels, ports and virtual IPs of the service, nothing sends requests to the job,
-    // and it is not part of a release.
-    let endpoint_spec = EndpointSpec { mode: EndpointMode::Dnsrr, ports: Vec::new() };
-    let spec = ServiceSpec {
-        name: format!("{name:.0$}-run-{suffix:.1$}", NAME_PART_LENS.0, NAME_PART_LENS.1),
-        task_template: Arc::new(TaskSpec { exclusive: false, ..task_spec(&origin.spec.task_template, request) }),
-        author: if author == Author::Admin { origin.spec.author } else { author },
-        mode: ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 },
-        endpoint_spec: Some(endpoint_spec.clone()),
-        ..ServiceSpec::default()
-    };
+) -> Result<(), ControlError> {
+    let slot = choose_slot(tables, origin, request.replica)?;
+    let author = if author == Author::Admin { origin.spec.author } else { author };
+    let spec = ServiceSpec { author, ..job_spec(&origin.spec, id, request) };
     spec.validate()?;
     tx.create(Service {
-        endpoint: Endpoint { spec: endpoint_spec, ..Endpoint::default() },
-        one_off: Some(OneOff { origin: origin.id, slot, is_attached: false, renewed_at: tx.at, is_overdue: false }),
+        endpoint: Endpoint { spec: spec.endpoint_spec.clone().unwrap_or_default(), ..Endpoint::default() },
+        one_off: Some(first_lease(origin.id, slot, tx.at)),
         ..Service::new(id, origin.owner, spec, tx.at)
     });
-    Ok(Outcome::Created(id.to_string()))
+    Ok(())
+}
+
+/// Returns the spec of the job `id`, which runs a container of `service` once.
+///
+/// Without the labels, ports and virtual IPs of the service, nothing sends requests to the job, and it is not part of
+/// a release.
+pub(crate) fn job_spec(service: &ServiceSpec, id: ServiceId, request: OneOffSpec) -> ServiceSpec {
+    let name = &service.name;
+    let suffix = id.to_string();
+    ServiceSpec {
+        name: format!("{name:.0$}-run-{suffix:.1$}", NAME_PART_LENS.0, NAME_PART_LENS.1),
+        task_template: Arc::new(TaskSpec { exclusive: false, ..task_spec(&service.task_template, request) }),
+        author: service.author,
+        mode: ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 },
+        endpoint_spec: Some(EndpointSpec { mode: EndpointMode::Dnsrr, ports: Vec::new() }),
+        ..ServiceSpec::default()
+    }
+}
+
+/// Returns the state of a new job, to which no client has attached yet.
+pub(crate) const fn first_lease(origin: ServiceId, slot: Slot, now: Timestamp) -> OneOff {
+    OneOff { origin, slot, is_attached: false, renewed_at: now, is_overdue: false }
 }
 
 /// Returns the slot of the requested replica, by default the first that has a task.
-fn choose_slot(tables: &Tables, service: &Service, replica: Option<u64>) -> Result<Slot, ControlError> {
+pub(crate) fn choose_slot(tables: &Tables, service: &Service, replica: Option<u64>) -> Result<Slot, ControlError> {
     let tasks = || tables.tasks_of_service(service.id).filter(|task| matches!(task.slot, Slot::Replica(_)));
     let Some(number) = replica else {
         let first = tasks().min_by_key(|task| (!task.is_runnable(), task.slot));

@@ -6,6 +6,7 @@ use std::time::SystemTime;
 
 use skep_manager_core::routes::is_proxy;
 use skep_manager_core::services::allocator::{self, AddressAllocator};
+use skep_manager_core::services::network::attachment_advice;
 use skep_model::attachment::PER_NODE_MAX;
 use skep_model::{
     AttachmentGrant, AttachmentId, AttachmentRequest, Meta, Network, NetworkAttachment, NodeId, ObjectKey, Timestamp,
@@ -119,9 +120,7 @@ fn attach<'a>(
     let network = network.ok_or_else(|| format!("network {} not found", request.network))?;
     let name = &network.spec.name;
     if !network.spec.attachable {
-        return Err(format!(
-            "network {name} is not manually attachable: create it with --attachable, or attach a service instead"
-        ));
+        return Err(format!("network {name} is not manually attachable: {}", attachment_advice(tables, network)));
     }
     let address = match request.address {
         Some(address) => addresses.allocate_exact(network, address)?,

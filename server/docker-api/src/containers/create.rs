@@ -27,7 +27,7 @@ use skep_worker::health_check;
 use super::modes::{NamespaceModes, cgroup_mode};
 use super::mounts::{add_inherited, check_mount_types, clean_target, mounts, set_data_root_propagation, volumes_from};
 use super::ports::{exposed, published};
-use super::{checks, devices, limits, security};
+use super::{checks, compose, devices, limits, security};
 use crate::images::platform;
 
 /// Returns an error if the request has settings that are not supported.
@@ -101,6 +101,7 @@ pub(crate) async fn create(
     body: JsonBody,
 ) -> Result<(StatusCode, Json<CreateResponse>), ApiError> {
     let mut request = parse_request(&body)?;
+    compose::check_project(&state, &request.config.labels).await?;
     let minor = version.map_or(MINOR_MAX, |Extension(RequestedVersion(minor))| minor);
     add_defaults(&mut request, minor, &state.config.containers);
     let endpoints = &request.host.networking_config.endpoints_config;

@@ -9,6 +9,7 @@ use skep_api_types::network::{ConnectRequest, DisconnectRequest};
 use skep_engine::{DEFAULT_NETWORK, EndpointSpec, EngineError, LocalNetwork, MacAddress, NetworkRef};
 use skep_http::json::{JsonBody, parse};
 use skep_http::{ApiError, State};
+use skep_manager_core::services::network::attachment_advice;
 
 use super::{KnownNetwork, find};
 
@@ -167,10 +168,10 @@ pub(crate) async fn find_attachable(state: &State, name: &str) -> Result<Attacha
         Ok(KnownNetwork::Predefined(_)) => Err(ApiError::bad_request(
             "container cannot be connected to multiple networks with one of the networks in private (none) mode",
         )),
-        Ok(KnownNetwork::Stored(network)) if !network.spec.attachable => Err(ApiError::forbidden(format!(
-            "could not attach to network {name}: not manually attachable: create it with --attachable, or run a \
-             service in it"
-        ))),
+        Ok(KnownNetwork::Stored(network)) if !network.spec.attachable => {
+            let advice = attachment_advice(&state.swarm.manager().await?.stale_view(), &network);
+            Err(ApiError::forbidden(format!("could not attach to network {name}: not manually attachable: {advice}")))
+        }
         Ok(KnownNetwork::Stored(network)) => Ok(of_swarm(network.id.to_string(), &network.spec.name)),
         Ok(KnownNetwork::Assigned(network)) => Ok(of_swarm(network.id.to_string(), &network.name)),
         // A worker only knows the swarm networks that its tasks use. It asks a manager when the

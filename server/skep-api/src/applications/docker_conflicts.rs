@@ -30,7 +30,7 @@ struct Additions {
 }
 
 /// Asks the nodes what Docker has, unless the deployment adds nothing. With `ignores_volumes`, volumes may start empty.
-pub(super) async fn check(
+pub(crate) async fn check(
     state: &State,
     tables: &Tables,
     deployment: &Deployment,

@@ -32,8 +32,13 @@ pub(crate) async fn create(
 ) -> Result<Response, ApiError> {
     let manager = state.swarm.manager().await?;
     let service = find_service(&*manager.read().await?, &id)?.id;
-    let id =
-        created(manager.execute(caller.principal(), Command::CreateOneOff { service, spec: parse(&body)? }).await?);
+    create_and_watch(&state, &caller, Command::CreateOneOff { service, spec: parse(&body)? }).await
+}
+
+/// Executes a command that creates the job of a one-off container, and returns the stream of its status.
+pub(crate) async fn create_and_watch(state: &State, caller: &Caller, command: Command) -> Result<Response, ApiError> {
+    let manager = state.swarm.manager().await?;
+    let id = created(manager.execute(caller.principal(), command).await?);
     let (status, changes) = watch::channel(OneOffStatus { id: id.clone(), ..OneOffStatus::default() });
     let id = id.parse().map_err(ApiError::internal)?;
     tokio::spawn(state.stop.clone().run_until_cancelled_owned(serve(manager, caller.principal(), id, status)));

@@ -21,7 +21,7 @@ fn risks_of_rollback(world: &World, code_only: bool) -> String {
     names(&dry_run_rollback(&world.tables, Principal::Root, "shop", None, &options, world.now).unwrap().risks)
 }
 
-fn add_deployer(world: &mut World) -> Principal {
+pub(super) fn add_deployer(world: &mut World) -> Principal {
     let spec = UserSpec {
         name: "ci".into(),
         role: Role::Deployer,
