@@ -765,8 +765,7 @@ fn is_unhealthy(state: &ContainerState) -> bool {
 }
 
 fn joins_other_container(config: &ContainerConfig) -> bool {
-    let mut options = config.options.clone();
-    options.shareable_namespaces_mut().into_iter().any(|mode| matches!(mode, NamespaceMode::Container(_)))
+    config.options.shareable_namespaces().into_iter().any(|mode| matches!(mode, NamespaceMode::Container(_)))
 }
 
 fn has_exited(state: &ContainerState) -> bool {

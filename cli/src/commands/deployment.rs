@@ -7,6 +7,7 @@ mod directories;
 mod images;
 pub(super) mod new_volumes;
 pub(super) mod removal;
+pub(super) mod run;
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
@@ -14,6 +15,7 @@ use std::sync::Arc;
 
 use skep_api_types::application::{
     Application, Changes, DeployRequest, ImageQuery, RolloutOptions, ServiceAction, ServiceChange, ServiceRequest,
+    has_only_internal_networks,
 };
 use skep_api_types::image::LocalImageUse;
 use skep_api_types::service::Service;
@@ -30,9 +32,9 @@ use skep_model::{ConfigId, SecretBytes, SecretId, ServiceSpec};
 pub(super) use self::images::ResolveImagePolicy;
 use self::new_volumes::AnswerArgs;
 use super::build::FilesRead;
+use super::digests::{resolve_digest, with_digest};
 use super::releases::print_changes;
 use super::risks::{self, ConsentArgs};
-use super::service::{resolve_digest, with_digest};
 use crate::client::{Client, needs_confirmation};
 use crate::confirmation::confirm;
 use crate::converge::release::application_path;
@@ -111,9 +113,7 @@ async fn send(client: &Client, project: ComposeProject, options: &Options, actio
     let client = &client.for_application(&project.name);
     let value_files = project.value_files.clone();
     let name = project.name.clone();
-    let ports =
-        project.services.iter().flat_map(|service| service.spec.ports().map(|port| port.exposure(&service.key)));
-    let exposures = Vec::from_iter(ports.flatten());
+    let exposures = exposures(&project, options.style);
     check_cluster_version(client, &project).await?;
     let Prepared { mut request, warnings, file_warnings, remarks } =
         prepare(client, project, options, action, BTreeMap::new()).await?;
@@ -150,6 +150,18 @@ async fn check_cluster_version(client: &Client, project: &ComposeProject) -> any
         );
     }
     Ok(())
+}
+
+/// Returns the warnings about the ports that a deployment opens to everybody.
+pub(super) fn exposures(project: &ComposeProject, style: Style) -> Vec<String> {
+    let networks = requests(&project.networks);
+    let mut warnings = Vec::new();
+    for service in &project.services {
+        if style != Style::Up || !has_only_internal_networks(&service.spec, &networks) {
+            warnings.extend(service.spec.ports().filter_map(|port| port.exposure(&service.key)));
+        }
+    }
+    warnings
 }
 
 fn has_new_settings(change: &ServiceChange) -> bool {

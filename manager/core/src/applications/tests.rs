@@ -2,9 +2,11 @@
 
 mod containers;
 mod host_names;
+mod internal_networks;
 mod results;
 mod risks;
 mod rollbacks;
+mod runs;
 mod traffic;
 mod tunnels;
 mod values;
