@@ -25,7 +25,7 @@ PROGRAM = '$(abspath $(or $(SKEP_BIN),$(BINARY)))'
 BUILD = small
 TIERS = test,test-all
 PARTS =
-UPGRADE_FROM = bf704648
+UPGRADE_FROM = 044ac5bd
 SECONDS ?= 60
 
 .PHONY: help build install packages dist try-readme try-examples try-arm64 try-reboots client-check macos-check demo demo-shell docs check test test-all soak fuzz compare-compose grpc format dependencies shellcheck lint bench clean

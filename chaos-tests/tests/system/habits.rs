@@ -82,7 +82,7 @@ services:
     command: sleep 999
     volumes: ["data:/data"]
     depends_on: {migrate: {condition: service_completed_successfully}}
-    deploy: {update_config: {monitor: 100ms}}
+    deploy: {update_config: {monitor: 100ms}, placement: {constraints: [node.hostname==n1]}}
   web:
     <<: *quick
     command: sh -c "touch /started; exec httpd -f -p 80"
@@ -129,6 +129,8 @@ fn commands_take_a_whole_application_or_the_short_name_of_a_service() {
     shell.ok("skep unpause web; skep update --cpu-shares 512 web");
     shell.fails("skep rm db", "running");
     shell.fails("skep run --rm --network shop_default busybox true", "skep service run");
+    shell.prints("skep run --rm --volumes-from db:ro busybox cat /data/log", "migrated");
+    shell.prints("skep run --rm --network container:db --pid container:db busybox ps", "sleep 999");
     let before = cluster.running();
     shell.ok("skep kill web");
     wait_until("both replicas were killed", LIMIT, || {

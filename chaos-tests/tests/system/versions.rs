@@ -18,9 +18,16 @@ name: shop
 services:
   web: {image: skep/whoami, secrets: [word], umask: "027", cpu_shares: 512, deploy: {update_config: {monitor: 100ms}}}
   db: {image: skep/whoami, volumes: ["data:/data"], x-exclusive: true, deploy: {update_config: {monitor: 100ms}}}
+  cache:
+    image: skep/whoami
+    networks: [inside]
+    x-routes: ["cache.test:8000"]
+    x-restart-unhealthy: true
+    deploy: {update_config: {monitor: 100ms}}
   report: {image: skep/whoami, x-schedule: "0 3 1 1 *"}
 jobs:
   reindex: {image: skep/whoami, triggers: {manual: true}}
+networks: {inside: {internal: true}}
 secrets: {word: {file: word}}
 volumes:
   data: {x-backup: {keep: {daily: 2}}, x-standby: {every: 1h}}
@@ -70,6 +77,14 @@ fn store_cluster(archive: &Path) {
     skep("backup now");
     skep("stop shop_db");
 
+    // A task that has inherited its container, and has outlived a crash.
+    skep("restart shop_cache");
+    skep(&format!("kill {}", await_container(host, "shop_cache")));
+    wait_until("the container is restarted", LIMIT, || {
+        let tasks = skep("service ps shop_cache");
+        (tasks.contains("1 restart"), tasks)
+    });
+
     // A route with a certificate, autoscaling, and the team.
     skep(&format!("secret create users {}", write("users", "ann:honey\n")));
     skep("settings --trusted-proxy 10.1.0.0/24");
@@ -118,12 +133,27 @@ fn await_route(host: &Host) {
 #[test]
 fn cluster_of_the_first_release_starts_with_all_its_objects() {
     require_root!();
+    check_stored_cluster(TestCluster::new(1).host(1), ClusterVersion::FIRST);
+}
+
+#[test]
+fn cluster_of_the_latest_version_starts_with_all_its_objects() {
+    require_root!();
     if std::env::var_os("SKEP_UPDATE_STORED").is_some() {
         store_cluster(&archive(ClusterVersion::LATEST));
     }
     let cluster = TestCluster::new(1);
     let host = cluster.host(1);
-    unpack(&archive(ClusterVersion::FIRST), host);
+    check_stored_cluster(host, ClusterVersion::LATEST);
+
+    let format = "{{.Spec.RestartUnhealthy}} {{.Spec.TaskTemplate.Isolated}}";
+    assert_eq!(host.ok(&["service", "inspect", "-f", format, "shop_cache"]), "true true\n");
+    await_container(host, "shop_cache");
+}
+
+/// Starts the cluster that was stored at `version`, and checks the objects that all versions have.
+fn check_stored_cluster(host: &Host, version: ClusterVersion) {
+    unpack(&archive(version), host);
     host.start_daemon();
     host.import_busybox();
 

@@ -295,7 +295,8 @@ pub(crate) async fn run_group(client: &Client, command: ContainerSubcommand) -> 
 
 /// Creates a container and pulls its image according to `--pull`. Returns the container ID.
 async fn create_container(client: &Client, args: &ContainerCreateArgs) -> anyhow::Result<String> {
-    let (query, body) = create_request(args)?;
+    let (query, mut body) = create_request(args)?;
+    resolve_other_containers(client, &mut body.host.host_config).await?;
     if let Some(file) = args.cidfile.as_ref().filter(|file| file.exists()) {
         anyhow::bail!("container ID file {} already exists: remove it or use another --cidfile", file.display());
     }
@@ -348,6 +349,20 @@ async fn run_container(client: &Client, args: RunArgs) -> anyhow::Result<ExitCod
         return Ok(ExitCode::SUCCESS);
     }
     start_attached(client, &container, &streams, &args.keys, condition).await
+}
+
+/// Lets the name of a service stand for its container in `--network`, `--pid`, `--ipc` and `--volumes-from`.
+async fn resolve_other_containers(client: &Client, host: &mut HostConfig) -> anyhow::Result<()> {
+    for mode in [&mut host.network_mode, &mut host.pid_mode, &mut host.ipc_mode] {
+        if let Some(name) = mode.strip_prefix("container:").filter(|name| !name.is_empty()) {
+            *mode = format!("container:{}", Names::new(client).container(name).await?);
+        }
+    }
+    for source in &mut host.volumes_from {
+        let (name, access) = source.split_at(source.find(':').unwrap_or(source.len()));
+        *source = Names::new(client).container(name).await? + access;
+    }
+    Ok(())
 }
 
 /// Attaches to a container, starts it, and waits until it exits.

@@ -71,6 +71,10 @@ fn containers_live_as_with_docker_compose() {
         project.compare(lab, &format!("seed {seed}"));
     });
 
+    // Compose would not recognize the tasks, and start a second writer on their volumes.
+    let compose_run = format!("cd life0; DOCKER_HOST={} docker compose run -T a true", cluster.host(MANAGER).socket());
+    assert!(docker.fails(&compose_run).contains("skep service run"));
+
     for round in 1..=variable("SKEP_COMPOSE_EVENTS", if is_soak() { 100 } else { 8 }) {
         // Each host event comes regularly, so that a short run has both.
         let host_event = [None, Some(HostEvent::RestartDaemon), None, Some(HostEvent::Reboot)][round as usize % 4];

@@ -182,16 +182,10 @@ impl Containers {
         LogConfig::parse(driver, options, &self.config.log)
     }
 
-    /// Returns the default runtime, or `None` for the built-in one.
-    #[must_use]
-    pub fn default_runtime(&self) -> Option<ExternalRuntime> {
-        self.config.runtime.clone()
-    }
-
     /// Returns the runtime with this name, or `None` for the built-in one. An empty name selects the default.
     pub fn runtime(&self, name: &str) -> Result<Option<ExternalRuntime>, EngineError> {
         if name.is_empty() {
-            return Ok(self.default_runtime());
+            return Ok(self.config.runtime.clone());
         }
         let runtime = self.config.named_runtimes.get(name).cloned();
         runtime.ok_or_else(|| EngineError::Invalid(format!("unknown or invalid runtime name: {name}")))

@@ -91,6 +91,8 @@ pub(super) fn create(
     let wanted = spec.services[0].spec.clone();
     let deployed = tables.service_of(owner, &wanted.name);
 
+    service_state::check_manual_run(&wanted)?;
+
     // Check it against the services that keep running.
     if let Some(deployed) = deployed {
         check_no_second_replica(tables, deployed, &wanted, request)?;

@@ -26,7 +26,7 @@ pub(crate) fn create(
     author: Author,
     request: OneOffSpec,
 ) -> Result<(), ControlError> {
-    super::service_state::check_manual_run(origin)?;
+    super::service_state::check_manual_run(&origin.spec)?;
     let slot = choose_slot(tables, origin, request.replica)?;
     let author = if author == Author::Admin { origin.spec.author } else { author };
     let spec = ServiceSpec { author, ..job_spec(&origin.spec, id, request) };

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use skep_model::schedule::{ScheduleStatus, Triggers};
-use skep_model::{Service, ServiceId, Timestamp};
+use skep_model::{Service, ServiceId, ServiceSpec, Timestamp};
 use skep_tables::{Tables, Transaction};
 
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
@@ -60,9 +60,9 @@ pub(crate) fn start(
 }
 
 /// Fails if a job only runs at the times of its schedule.
-pub(crate) fn check_manual_run(service: &Service) -> Result<(), ControlError> {
-    if service.spec.schedule.as_ref().is_some_and(|schedule| schedule.triggers == Triggers::TimesOnly) {
-        let name = &service.spec.name;
+pub(crate) fn check_manual_run(spec: &ServiceSpec) -> Result<(), ControlError> {
+    if spec.schedule.as_ref().is_some_and(|schedule| schedule.triggers == Triggers::TimesOnly) {
+        let name = &spec.name;
         return Err(ControlError::invalid(format!("job {name} only runs on its schedule: remove 'manual: false'")));
     }
     Ok(())
@@ -82,7 +82,7 @@ pub(crate) fn trigger(
     let (Some(schedule), Some(job)) = (&service.spec.schedule, service.job_status) else {
         return Err(ControlError::invalid(format!("service {name} has no schedule: use 'skep start {name}'")));
     };
-    check_manual_run(&service)?;
+    check_manual_run(&service.spec)?;
     if service.stopped {
         return conflict(format!("job {name} is stopped: use 'skep start {name}' first"));
     }

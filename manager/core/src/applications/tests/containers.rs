@@ -2,7 +2,7 @@
 
 use skep_model::problem::ProblemKind;
 use skep_model::task::{ContainerStatus, FailureKind, Interruption, PastFailure};
-use skep_model::{Availability, NodeId, Service};
+use skep_model::{Availability, NodeId, Service, TaskId};
 
 use super::*;
 use crate::problems;
@@ -40,7 +40,7 @@ fn tasks(world: &World) -> Vec<Task> {
     tasks
 }
 
-fn ids(world: &World) -> Vec<skep_model::TaskId> {
+fn ids(world: &World) -> Vec<TaskId> {
     tasks(world).iter().map(|task| task.id).collect()
 }
 
@@ -66,8 +66,19 @@ fn force(world: &mut World, kind: fn(Box<ServiceSpec>) -> ServiceChange) {
     command(world, Command::UpdateService { id, version: meta.version, change: kind(Box::new(spec)) });
 }
 
+/// Runs the orchestrator, but not the workers.
+fn plan_once(world: &mut World) {
+    let mut next_task = world.next_task;
+    let plan = crate::services::orchestrator::plan(&world.tables, world.now, &mut || {
+        next_task += 1;
+        TaskId::from_u128(next_task)
+    });
+    world.next_task = next_task;
+    world.write(plan.transaction.actions);
+}
+
 /// Stores a report of a task's node, as the leader does.
-fn report(world: &mut World, id: skep_model::TaskId, change: impl FnOnce(&mut TaskStatus)) {
+fn report(world: &mut World, id: TaskId, change: impl FnOnce(&mut TaskStatus)) {
     let task = world.tables.tasks.get(id).unwrap();
     let mut status = task.status.clone();
     change(&mut status);
@@ -140,7 +151,21 @@ fn failed_update_does_not_cost_the_old_container() {
     let mut world = lab();
     deploy(&mut world, replicas(1));
     let first = containers(&world);
-    deploy(&mut world, service("api", "bad"));
+    let old = ids(&world)[0];
+    let update = compose(&world, vec![service("api", "2")]);
+    submit(&mut world, update).unwrap();
+    plan_once(&mut world);
+
+    // The new task crashes before it is healthy. Its node would restart it for ever.
+    let (new, timestamp) = (ids(&world).into_iter().find(|&id| id != old).unwrap(), world.now);
+    report(&mut world, new, |status| {
+        status.state = TaskState::Starting;
+        status.container_status = Some(ContainerStatus { container_id: "new".into(), pid: 0, exit_code: 3 });
+        status.add_failure(PastFailure { timestamp, error: "exit 3".into(), ..PastFailure::default() });
+    });
+    finish(&mut world);
+    assert_eq!(ids(&world), [old]);
+
     stop_and_start(&mut world);
     assert_eq!(containers(&world), first);
 }
@@ -193,9 +218,7 @@ fn service_can_ask_for_restarts_of_unhealthy_containers_which_come_one_at_a_time
         report(&mut world, id, |status| status.unhealthy = true);
     }
 
-    let plan =
-        crate::services::orchestrator::plan(&world.tables, world.now, &mut || skep_model::TaskId::from_u128(999));
-    world.write(plan.transaction.actions);
+    plan_once(&mut world);
     assert_eq!(ids(&world)[1], first[1], "the second replica waits for the first");
     world.settle();
     assert!(tasks(&world).iter().all(|task| task.is_up() && !first.contains(&task.id)));
@@ -231,13 +254,8 @@ fn task_without_a_port_stops_before_its_successor_starts() {
         let old = ids(&world)[0];
         let second = compose(&world, vec![service(name, "2")]);
         submit(&mut world, second).unwrap();
+        plan_once(&mut world);
 
-        let mut next = 900;
-        let plan = crate::services::orchestrator::plan(&world.tables, world.now, &mut || {
-            next += 1;
-            skep_model::TaskId::from_u128(next)
-        });
-        world.write(plan.transaction.actions);
         let new = tasks(&world).into_iter().find(|task| task.id != old).unwrap();
         assert_eq!(new.desired_state == TaskState::Running, overlaps, "{name}");
     }
