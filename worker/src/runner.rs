@@ -419,10 +419,11 @@ impl TaskRunner {
             ensure_bind_source(mount)?;
         }
         let containers = self.engine.containers();
-        let created = match containers.inspect(&self.name()).ok().map(|own| own.id).or(self.inherited_container()) {
-            Some(id) => containers.reconfigure(&id, config).await,
-            None => containers.create(config).map(drop),
-        };
+        let created =
+            match containers.inspect(&self.name()).ok().map(|own| own.id).or_else(|| self.inherited_container()) {
+                Some(id) => containers.reconfigure(&id, config).await,
+                None => containers.create(config).map(drop),
+            };
         created.map_err(|error| with_causes(&error))
     }
 

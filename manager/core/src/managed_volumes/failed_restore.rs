@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use skep_model::managed_volume::CopyState;
 use skep_model::volume_operation::{Phase, Request};
-use skep_model::{CopyId, TaskState, Timestamp, VolumeOperation};
+use skep_model::{CopyId, Timestamp, VolumeOperation};
 use skep_tables::Tables;
 
 use super::catalog::stored;
@@ -52,7 +52,7 @@ pub(super) fn is_repaired(
     let copies = operation.parts.iter().filter_map(|part| stored(tables, &part.volume)?.copy(part.new?));
     let users = copies.flat_map(|copy| copy.users.iter().cloned()).collect();
     let tasks = tasks_of(tables, &users).filter(|task| task.is_runnable());
-    let starts = tasks.map(|task| task.running_since.filter(|_| task.status.state == TaskState::Running));
+    let starts = tasks.map(|task| task.up_since());
     let last_start = starts.collect::<Option<Vec<_>>>().and_then(|starts| starts.into_iter().max());
     last_start.is_some_and(|start| wakeup.has_passed(start.max(operation.since), REPAIR_TIME, now))
 }
