@@ -18,7 +18,7 @@ pub enum TaskStep {
 }
 
 /// Returns the next step towards the desired state, or `None` if there is nothing left to do. The
-/// observed state only moves forward.
+/// observed state only moves forward, unless the container is restarted.
 #[must_use]
 pub fn next_step(observed: TaskState, desired: TaskState) -> Option<TaskStep> {
     use TaskState as S;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use skep_manager_core::applications;
 use skep_model::application::ReleaseState;
 use skep_model::service::UpdateOrder;
-use skep_model::{NodeState, ServiceId, ServiceMode, Task, TaskId, TaskState};
+use skep_model::{NodeState, ServiceId, ServiceMode, Task, TaskId, TaskState, TaskStatus};
 use skep_raft_store::{Store, Tables};
 
 use crate::allocations::{self, require_unique};
@@ -30,7 +30,7 @@ struct Observations {
     violation: Option<String>,
     /// The newest cluster state that was checked.
     tables: Tables,
-    states: BTreeMap<TaskId, TaskState>,
+    states: BTreeMap<TaskId, (TaskState, u64)>,
     /// `None` while faults may make services unavailable.
     availability: Option<AvailabilityChecker>,
     schedule: ScheduleChecker,
@@ -94,8 +94,11 @@ impl InvariantChecker {
             check_drained(&before, tables)?;
         }
         for task in tables.tasks.iter() {
-            let before = observed.states.insert(task.id, task.status.state).unwrap_or(TaskState::New);
-            if task.status.state < before {
+            let TaskStatus { state, restarts, .. } = task.status;
+            let (before, restarts_before) = observed.states.insert(task.id, (state, restarts)).unwrap_or_default();
+            let is_restarted =
+                (before, state) == (TaskState::Running, TaskState::Starting) && restarts > restarts_before;
+            if state < before && !is_restarted {
                 return Err(format!(
                     "the state of task {} changed back from {before:?} to {:?}",
                     task.id, task.status.state

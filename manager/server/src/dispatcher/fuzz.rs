@@ -63,13 +63,14 @@ fn check_description(bytes: &[u8]) {
 }
 
 /// Asserts that a report changes only the sender's own tasks, and that no task returns to an
-/// earlier state.
+/// earlier state without a restart.
 fn check_statuses(batch: skep_rpc::grpc::StatusBatch) {
     let Ok(statuses) = statuses::read(&batch) else { return };
     let mut tables = SWARM.clone();
     tables.apply_for_test(2, statuses::write(&tables, SENDER, statuses)).unwrap();
     for (before, after) in SWARM.tasks.iter().zip(tables.tasks.iter()) {
-        assert!(after.status.state >= TaskState::Running);
+        let is_restarted = after.status.state == TaskState::Starting && after.status.restarts > 0;
+        assert!(after.status.state >= TaskState::Running || is_restarted);
         assert!(after.node_id == Some(SENDER) || after == before);
     }
 }

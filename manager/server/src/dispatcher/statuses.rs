@@ -184,7 +184,7 @@ fn merge(newest: &mut LatestStatuses, Report { node, statuses }: Report) {
 /// Builds a transaction that stores as many task statuses as fit into one log entry. Also returns
 /// the key of the first status that did not fit, or `None` if all fit.
 ///
-/// Skips a status if it would move the task's state backwards, or if it does not come from the
+/// Skips a status if it cannot follow the stored one, or if it does not come from the
 /// task's own node.
 fn transaction(tables: &Tables, newest: &LatestStatuses) -> (Transaction, Option<(TaskId, NodeId)>) {
     let now = Timestamp::from_system(SystemTime::now());
