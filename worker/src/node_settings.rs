@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use skep_engine::{ContainerConfig, Engine, NamespaceMode, block_device};
+use skep_engine::{BlockIoLimitKind, ContainerConfig, Engine, NamespaceMode, block_device, has_cgroups_v2};
 use skep_model::Task;
 use skep_model::container::options::parse_cpuset;
 
@@ -23,6 +23,10 @@ pub(crate) async fn resolve(engine: &Engine, task: &Task, config: &mut Container
 
     let limits = &mut config.limits.cgroup;
     for limit in &mut limits.block {
+        // The built-in runtime would ignore it.
+        if limit.kind == BlockIoLimitKind::Weight && config.runtime.is_none() && !has_cgroups_v2() {
+            return Err(format!("cannot set a weight for device {} without cgroup v2: {HOW_TO_PLACE}", limit.path));
+        }
         let failed = |error| format!("cannot limit device {}: {error}: {HOW_TO_PLACE}", limit.path);
         (limit.major, limit.minor) = block_device(&limit.path).map_err(failed)?;
     }

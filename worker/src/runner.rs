@@ -349,9 +349,16 @@ impl TaskRunner {
 
         // A task that joins the network namespace of another task gets its container when it starts, because the other
         // task may be replaced until then. So does an heir, because its container may still run.
-        if self.task.spec.network_provider().is_none() && self.inherited_container().is_none() {
-            self.create_container(&image, None).await.map_err(|error| (FailureKind::Other, error))?;
-        }
+        let created = match self.task.spec.network_provider() {
+            None if self.inherited_container().is_none() => self.create_container(&image, None).await,
+            // The client of a one-off container attaches to it before it starts.
+            Some(service) if self.task.is_one_off => {
+                let provider = network_provider::wait_until_running(&self.engine, service, &self.task).await;
+                self.create_container(&image, Some(provider)).await
+            }
+            Some(_) | None => Ok(()),
+        };
+        created.map_err(|error| (FailureKind::Other, error))?;
 
         // If the task has to wait, the task that it replaces may still run. Find faults before the leader stops that task.
         let has_to_wait = *self.desired.borrow() == TaskState::Ready;
@@ -486,7 +493,7 @@ impl TaskRunner {
         };
         if let Err(error) = post_start {
             drop(self.engine.containers().retire(&self.name()).await);
-            return self.report_failure(TaskState::Failed, "starting", FailureKind::Other, error);
+            return self.report_failure(TaskState::Failed, "starting", FailureKind::Start, error);
         }
 
         // A container with a health check must pass it first.
@@ -662,10 +669,9 @@ impl TaskRunner {
             }
             ContainerWaitOutcome::State(found)
         };
-        let name = self.name();
         tokio::select! {
             outcome = outcome => outcome,
-            () = network_provider::wait_until_gone(&self.engine, &name) => ContainerWaitOutcome::NetworkLost,
+            () = self.await_network_loss() => ContainerWaitOutcome::NetworkLost,
             () = self.await_stop_order() => ContainerWaitOutcome::ShouldStop,
         }
     }

@@ -134,3 +134,35 @@ fn run_without_restarts_is_not_repeated_while_its_node_is_away() {
     manager.ok("skep restart shop_import");
     manager.prints("skep ps", "shop_import");
 }
+
+#[test]
+fn sharer_of_a_network_follows_its_provider_unless_it_may_not_restart() {
+    require_root!();
+    let cluster = TestCluster::swarm(2, 1);
+    cluster.hosts().for_each(Host::import_busybox);
+    let [manager, worker] = [1, 2].map(|number| terminal(cluster.host(number)));
+    let sharer = |port| format!("{BUSYBOX}, {}, network_mode: 'service:vpn'", COUNTER.replace("80", port));
+    let compose = format!(
+        "services:
+  vpn: {{{BUSYBOX}, {COUNTER}}}
+  follower: {{{}}}
+  once: {{{}, restart: 'no'}}
+  tool: {{{BUSYBOX}, profiles: [tools], network_mode: 'service:vpn', command: netstat -ltn, pre_start: [{{command: 'true'}}]}}",
+        sharer("81"),
+        sharer("82")
+    );
+    manager.write("compose.yaml", &compose);
+    manager.ok("skep settings --node-down-delay 1s; skep node update --availability pause n1; skep up");
+    manager.prints("skep service run tool", ":81");
+    manager.ok("skep node activate n1");
+
+    crash(&worker, "vpn");
+    await_runs(&manager, "follower", 2);
+    manager.awaits("skep why once | tr -s '[:space:]' ' '", "skep restart shop_once");
+    await_runs(&manager, "once", 1);
+
+    cluster.host(2).stop_daemon();
+    manager.awaits("skep ps", "shop_follower");
+    manager.prints("skep why once", "has lost its node");
+    assert_eq!(manager.ok("skep ps -qf name=shop_once"), "");
+}

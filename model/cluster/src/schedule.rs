@@ -129,6 +129,9 @@ pub struct JobRun {
     pub state: RunState,
     /// Whether the run has failed because it reached [`Schedule::timeout`].
     pub timed_out: bool,
+    /// Whether the run was given up because its node was lost.
+    #[added]
+    pub is_lost: bool,
 }
 
 /// The state of a [`JobRun`].

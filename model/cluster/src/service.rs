@@ -799,6 +799,7 @@ impl Service {
             ended_at: None,
             state: RunState::Active,
             timed_out: false,
+            is_lost: false,
         });
     }
 }

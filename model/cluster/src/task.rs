@@ -145,6 +145,10 @@ pub struct TaskStatus {
     #[added]
     #[serde(skip)]
     pub has_other_ports: bool,
+    /// Whether the container whose network the task shares has stopped, and the task may not restart to follow it.
+    #[added]
+    #[serde(skip)]
+    pub has_lost_network: bool,
 }
 
 impl TaskStatus {
@@ -202,7 +206,7 @@ pub enum FailureKind {
     Image,
     OutOfMemory,
     Unhealthy,
-    /// The container could not be started, so its program has not run.
+    /// The container could not be started, or a command of `post_start` has failed.
     Start,
 }
 

@@ -126,6 +126,9 @@ pub(crate) fn check_project(project: &YamlField<'_>) -> anyhow::Result<Vec<Strin
                 }
                 None => findings.visit(&object, place),
             }
+            if section == "jobs" {
+                findings.check_timeout(&object);
+            }
         }
     }
     findings.finish()
@@ -203,6 +206,22 @@ impl Findings {
         }
     }
 
+    /// Refuses the `x-timeout` of a job under another name or in another place: a run that hangs would block all others.
+    fn check_timeout(&mut self, job: &YamlField<'_>) {
+        let triggers = member(job, "triggers");
+        let times = triggers.as_ref().and_then(|field| member(field, "schedule")?.items().ok()).unwrap_or_default();
+        let others = std::iter::once(job).chain(&times).map(|field| (field, false));
+        for (field, is_right_place) in others.chain(triggers.iter().map(|field| (field, true))) {
+            for (key, value) in field.entries().unwrap_or_default() {
+                let is_similar = stem(key).is_some_and(|word| strsim::osa_distance(&word, "timeout") <= 1);
+                if is_similar && !(is_right_place && key == "x-timeout") {
+                    let place = value.key_location();
+                    self.errors.push(format!("{place}: has no effect: write 'x-timeout: 30m' directly under triggers"));
+                }
+            }
+        }
+    }
+
     /// Checks a mount. That of a directory has the keys of the volume that it becomes.
     fn visit_mount(&mut self, mount: &YamlField<'_>) {
         let is_bind = member(mount, "type").is_some_and(|kind| kind.text().is_ok_and(|kind| kind == "bind"));
@@ -265,6 +284,27 @@ mod tests {
         let text =
             format!("services: {{db: {{image: a, volumes: ['d:/d'], {service}}}}}\nvolumes: {{d: {{{volume}}}}}");
         read(&[("compose.yaml", &text)])
+    }
+
+    #[test]
+    fn timeout_of_a_job_is_refused_where_it_has_no_effect() {
+        let job = |keys: &str| {
+            let field = format!("jobs: {{report: {{image: a, {keys}}}}}");
+            let sources = ComposeSources::open(ComposeHost::with_files(&[("compose.yaml", &field)]), &[], &[]).unwrap();
+            let settings =
+                ComposeConversionSettings { default_restart: DefaultRestartCondition::OnFailure, profiles: vec![] };
+            let project =
+                sources.load(true).and_then(|loaded| ComposeProject::read("shop", &sources, &settings, &loaded));
+            project.map(drop).map_err(|error| format!("{error:#}"))
+        };
+        assert_eq!(job("triggers: {manual: true, x-timeout: 1m}"), Ok(()));
+        for keys in [
+            "x-timeout: 1m, triggers: {manual: true}",
+            "triggers: {manual: true, x-timout: 1m}",
+            "triggers: {schedule: [{cron: '@daily', x-timeout: 1m}]}",
+        ] {
+            assert!(job(keys).unwrap_err().contains("directly under triggers"), "{keys}");
+        }
     }
 
     #[test]

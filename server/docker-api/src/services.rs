@@ -268,6 +268,15 @@ fn keep_own_fields(spec: &mut ServiceSpec, before: &ServiceSpec, removed: &str) 
     removed.keep("Autoscale", &mut spec.autoscale, &before.autoscale);
     removed.keep("Prefer", &mut spec.prefer, &before.prefer);
     removed.keep("DependsOn", &mut spec.depends_on, &before.depends_on);
+    for (new, old) in
+        [(&mut spec.update_config, &before.update_config), (&mut spec.rollback_config, &before.rollback_config)]
+    {
+        if let (Some(new), Some(old)) = (new, old)
+            && new.order == old.order
+        {
+            removed.keep("StopFirstIfFull", &mut new.stop_first_if_full, &old.stop_first_if_full);
+        }
+    }
     if !removed.contains("PortLimits") {
         keep_port_limits(spec, before);
     }

@@ -11,6 +11,7 @@ use skep_model::task::{FailureKind, PastFailure};
 use skep_model::{TaskState, with_causes};
 
 use super::{ERROR_LEN_MAX, TaskRunner, has_exited, health, now};
+use crate::network_provider;
 use crate::restarts::must_not_run_twice;
 
 /// The interval at which the runner asks again for a leader that could replace an unhealthy task.
@@ -46,13 +47,6 @@ impl TaskRunner {
     /// Handles a task that has joined the network namespace of another container, after that container has stopped.
     /// The task starts again in the next namespace of the other service.
     pub(super) async fn handle_network_loss(&mut self) {
-        if self.task.spec.forbids_restart() {
-            // The task ends even if its container cannot be stopped.
-            drop(self.engine.containers().retire(&self.name()).await);
-            let error = "the task whose network it used has stopped".to_owned();
-            return self.report_failure(TaskState::Failed, "started", FailureKind::Other, error);
-        }
-
         let needs_leader = must_not_run_twice(&self.task) || !self.can_restart_safely();
         if needs_leader || self.leaves_restarts_to_leader().await != Some(false) {
             return self.stop(NETWORK_LOST).await;
@@ -60,6 +54,16 @@ impl TaskRunner {
         match self.engine.containers().stop(&self.name(), None).await {
             Ok(_) => self.report_restart(None),
             Err(_) => self.stop(NETWORK_LOST).await,
+        }
+    }
+
+    /// Waits until the container whose network the task shares has stopped. A task that may not restart keeps running
+    /// without a network, as under Compose, so this then only tells the leader, and never returns.
+    pub(super) async fn await_network_loss(&self) {
+        network_provider::wait_until_gone(&self.engine, &self.name()).await;
+        if self.task.spec.forbids_restart() {
+            self.reporter.amend(self.task.id, |status| status.has_lost_network = true);
+            std::future::pending::<()>().await;
         }
     }
 

@@ -72,7 +72,9 @@ fn containers_live_as_with_docker_compose() {
     });
 
     // Compose would not recognize the tasks, and start a second writer on their volumes.
-    let compose_run = format!("cd life0; DOCKER_HOST={} docker compose run -T a true", cluster.host(MANAGER).socket());
+    let (file, skep) = ("services: {a: {image: life, network_mode: none}}", cluster.host(MANAGER).socket());
+    let compose_run =
+        format!("echo '{file}' >run.yaml; DOCKER_HOST={skep} docker compose -p life0 -f run.yaml run -T a true");
     assert!(docker.fails(&compose_run).contains("skep service run"));
 
     for round in 1..=variable("SKEP_COMPOSE_EVENTS", if is_soak() { 100 } else { 8 }) {

@@ -125,7 +125,9 @@ async fn create(
         Err(error) => return Err(error),
     };
 
-    let (project, options) = files.read(key)?;
+    let (mut project, options) = files.read(key)?;
+    // The steps of `pre_start` are dependencies, which a run does not start.
+    project.services.retain(|service| service.key == key);
     let (path, request) = deployment::run::request(client, project, &options, OneOffSpec { replica, ..spec }).await?;
     client.post_with_auth(&path, None, &request).await
 }

@@ -56,6 +56,7 @@ pub(crate) async fn change_application(client: &Client, name: &str, verb: Verb) 
         for service in requests.into_iter().filter_map(|request| failures.record(request)).collect::<Vec<_>>() {
             let result = match verb {
                 Verb::Stop => await_stop(&Names::new(client), &service).await,
+                Verb::Restart if has_restarted(client, &stage, &service).await => wait(client, &service).await,
                 Verb::Restart if !service.stopped => restart(client, &service).await,
                 Verb::Start | Verb::Restart => await_start(client, &service).await,
             };
@@ -68,6 +69,15 @@ pub(crate) async fn change_application(client: &Client, name: &str, verb: Verb) 
         }
     }
     failures.finish()
+}
+
+/// Returns whether the restart of a dependency has already restarted a service. `before` has its earlier spec.
+async fn has_restarted(client: &Client, before: &[Service], service: &ResolvedService) -> bool {
+    let count = |service: &Service| service.spec.task_template.force_update;
+    let earlier = before.iter().find(|earlier| earlier.spec.name == service.name);
+    // The restart itself reports an error.
+    let now = client.get::<Service>(&format!("/services/{}", service.id)).await.ok();
+    earlier.zip(now).is_some_and(|(earlier, now)| count(earlier) != count(&now))
 }
 
 /// Returns whether a command for the whole application changes a service. It runs no job, such as a migration.

@@ -94,8 +94,8 @@ pub(super) fn create(
     service_state::check_manual_run(&wanted)?;
 
     // Check it against the services that keep running.
-    if let Some(deployed) = deployed {
-        check_no_second_replica(tables, deployed, &wanted, request)?;
+    for other in services_of(tables, &application).filter(|other| has_same_program(&other.spec, &wanted)) {
+        check_no_second_replica(tables, other, &wanted, request)?;
     }
     check_no_orphan_writes(tables, &application, &deployment, &wanted)?;
     warn_about_dependencies(tables, &application, &wanted, notes);
@@ -172,6 +172,14 @@ fn for_one_run(tables: &Tables, deployment: &Deployment) -> Result<Deployment, C
         }
     }
     Ok(deployment)
+}
+
+/// Returns whether two specs are of the same service, or run the same command in the same image.
+fn has_same_program(deployed: &ServiceSpec, wanted: &ServiceSpec) -> bool {
+    let [old, new] = [deployed, wanted].map(|spec| &spec.task_template.container);
+    let name_of = |image: &str| image.split('@').next().map(str::to_owned);
+    deployed.name == wanted.name
+        || name_of(&old.image) == name_of(&new.image) && old.command == new.command && old.args == new.args
 }
 
 /// Fails if the run would start the program of a running service again, on the files that one replica writes to.

@@ -79,6 +79,14 @@ pub(super) fn unhealthy(tables: &Tables, service: &Service, tasks: &[&Task]) -> 
     Some(Problem { evidence, task: task.id.to_string(), ..Problem::new("its health check fails").with_remedy(remedy) })
 }
 
+/// Explains why a running task has no network, if one has none.
+pub(super) fn lost_network(service: &Service, tasks: &[&Task]) -> Option<Problem> {
+    let task = tasks.iter().find(|task| task.is_runnable() && task.status.has_lost_network)?;
+    let provider = task.spec.network_provider()?;
+    let cause = format!("it shares the network of {provider}, which has stopped. Its restart policy forbids a restart");
+    Some(Problem::new(cause).with_remedy(Remedy::run("Run it again", single_runs::command_to_repeat(service))))
+}
+
 /// Explains a run that is not repeated, although its node is lost or was removed.
 pub(super) fn lost_run(tables: &Tables, service: &Service, tasks: &[&Task], now: Timestamp) -> Option<Problem> {
     let again = single_runs::command_to_repeat(service);
@@ -241,6 +249,10 @@ fn by_kind(tables: &Tables, service: &Service, task: &Task, node: &str) -> Probl
             Remedy::run("See its progress", format!("skep logs {name}"))
                 .and(Remedy::run("If it hangs, restart it", format!("skep restart {name}"))),
         ),
+        (FailureKind::Unhealthy, ..) if task.follows_compose && service.spec.restart_unhealthy => (
+            "its health check failed, and x-restart-unhealthy restarts its container".to_owned(),
+            read_log.and(Remedy::say("If a restart does not help, remove x-restart-unhealthy")),
+        ),
         (FailureKind::Unhealthy, ..) if status.error.contains("not found") => (
             "its health check failed".to_owned(),
             Remedy::say("Check that the image has the program that healthcheck.test runs"),
@@ -254,7 +266,7 @@ fn by_kind(tables: &Tables, service: &Service, task: &Task, node: &str) -> Probl
             Remedy::say("Make the program run in the foreground")
                 .and(Remedy::say("If it should run once, set 'restart: on-failure'")),
         ),
-        _ if STOP_SIGNAL_CODES.contains(&code) => (
+        _ if STOP_SIGNAL_CODES.contains(&code) && status.failure != FailureKind::Start => (
             format!("its program was ended by signal {} (exit code {code})", code - 128),
             Remedy::run(format!("See whether somebody has stopped its container on node {node}"), "skep audit-log")
                 .and(read_log),

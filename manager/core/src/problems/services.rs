@@ -129,6 +129,8 @@ pub(super) fn find(tables: &Tables, service: &Service, refusals: &Refusals, now:
     if let Some(reason) = failures::lost_run(tables, service, &tasks, now) {
         let kind = if service.spec.mode.is_job() { "job" } else { "service" };
         add(ProblemKind::Tasks, format!("{kind} {name} has lost its node"), reason);
+    } else if let Some(reason) = failures::lost_network(service, &tasks) {
+        add(ProblemKind::Tasks, format!("service {name} has lost its network"), reason);
     } else if service.spec.mode.is_job() {
         if let Some(reason) = failures::of_latest(tables, service, &tasks).filter(|_| completed == 0) {
             add(ProblemKind::Tasks, format!("job {name} has failed"), reason);
@@ -230,6 +232,19 @@ fn is_restarting(task: &Task) -> bool {
         && last.is_some_and(|run| failures::has_failed(&run) && run.status.failure != FailureKind::Unhealthy)
 }
 
+fn has_cause(task: &Task) -> bool {
+    !task.status.error.is_empty() || failures::has_failed(task)
+}
+
+/// Returns whether `x-restart-unhealthy` has stopped a task.
+fn was_stopped_unhealthy(service: &Service, task: &Task) -> bool {
+    let last = task.status.past_failures.last();
+    service.spec.restart_unhealthy
+        && !task.is_runnable()
+        && task.status.error.is_empty()
+        && last.is_some_and(|failure| failure.kind == FailureKind::Unhealthy)
+}
+
 fn is_pending(task: &Task) -> bool {
     task.status.state == TaskState::Pending && task.desired_state.is_wanted()
 }
@@ -306,7 +321,7 @@ fn missing_reason(tables: &Tables, refusals: &Refusals, service: &Service, depth
                 continue;
             }
             _ if is_restarting(newest) => Some(newest),
-            _ => recent.find(|task| !task.status.error.is_empty() || failures::has_failed(task)).copied(),
+            _ => recent.find(|task| has_cause(task) || was_stopped_unhealthy(service, task)).copied(),
         };
         starting = Some(newest);
         let is_later = |task: &&Task| latest.is_none_or(|(other, _)| other.status.timestamp < task.status.timestamp);
@@ -324,7 +339,7 @@ fn missing_reason(tables: &Tables, refusals: &Refusals, service: &Service, depth
             Some(failures::explain(tables, service, task, &all))
         }
         None if task.status.failure == FailureKind::Unhealthy => Some(failures::explain(tables, service, task, &all)),
-        None if is_restarting(task) => {
+        None if is_restarting(task) || was_stopped_unhealthy(service, task) => {
             task.past_runs().last().map(|run| failures::explain(tables, service, &run, &all))
         }
         _ if is_pending(task) => pending_reason(tables, refusals, service, task, depth),

@@ -7,7 +7,7 @@ use skep_model::{Service, ServiceId, ServiceSpec, Timestamp};
 use skep_tables::{Tables, Transaction};
 
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
-use crate::services::orchestrator::single_runs;
+use crate::services::orchestrator::{dependencies, single_runs, start_update};
 
 /// Returns a copy of a service that has not been removed.
 pub(crate) fn load(tables: &Tables, id: ServiceId) -> Result<Service, ControlError> {
@@ -44,6 +44,13 @@ pub(crate) fn start(
 ) -> Result<Outcome, ControlError> {
     let mut service = load(tables, id)?;
     ControlError::check_version("service", version, &service.meta)?;
+    // The new spec may need a migration that has failed. The update waits again, and the earlier version runs meanwhile.
+    if service.stopped && dependencies::has_interrupted_update(tables, &service) {
+        start_update(&mut service, tx.at);
+        tx.update(Service { stopped: false, ..service });
+        return Ok(Outcome::Done);
+    }
+
     let tasks = || tables.tasks_of_service(id);
     let has_exited =
         tasks().any(|task| single_runs::has_ended_unasked(task)) && !tasks().any(|task| task.is_runnable());

@@ -69,9 +69,12 @@ fn describe(tables: &Tables, service: &Service, run: &JobRun) -> api::JobRun {
             RunState::Failed => container.map(|container| container.exit_code).filter(|code| *code != 0),
             RunState::Active | RunState::Stopped => None,
         },
-        error: match run.timed_out {
-            true => "it was stopped at its timeout".to_owned(),
-            false => problem.map(|status| status.error.clone()).unwrap_or_default(),
+        error: if run.timed_out {
+            "it was stopped at its timeout".to_owned()
+        } else if run.is_lost {
+            "its node was lost, and the next run has begun".to_owned()
+        } else {
+            problem.map(|status| status.error.clone()).unwrap_or_default()
         },
         tasks: tasks.iter().map(|task| task.id.to_string()).collect(),
     }

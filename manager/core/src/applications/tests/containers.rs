@@ -260,3 +260,30 @@ fn task_without_a_port_stops_before_its_successor_starts() {
         assert_eq!(new.desired_state == TaskState::Running, overlaps, "{name}");
     }
 }
+
+#[test]
+fn start_runs_the_earlier_version_while_its_migration_has_failed() {
+    let mut world = lab();
+    let release = |migration, image| after_migration(migration, service("api", image));
+    world.deploy(compose(&world, release("1", "1")));
+    let first = containers(&world);
+    let mut failing = compose(&world, release("bad", "2"));
+    failing.options.no_rollback = true;
+    world.deploy(failing);
+
+    stop_and_start(&mut world);
+    assert_eq!((tasks(&world)[0].spec.container.image.as_str(), containers(&world)), ("1", first));
+}
+
+#[test]
+fn release_of_a_stopped_service_waits_for_its_migration() {
+    let mut world = lab();
+    let release = |migration, image| after_migration(migration, service("api", image));
+    world.deploy(compose(&world, release("1", "1")));
+    let id = api(&world).id;
+    command(&mut world, Command::StopService { id });
+
+    world.deploy(compose(&world, release("bad", "2")));
+    let mut ran = world.tables.tasks_of_service(id).filter(|task| task.running_since.is_some());
+    assert!(ran.all(|task| task.spec.container.image == "1"));
+}

@@ -75,6 +75,11 @@ pub(super) fn stop_separated_tasks(plan: &mut ServicePlan, cluster: &ClusterSnap
         let Some(node) = task.node_id.filter(|_| task.status.state >= TaskState::Assigned) else { continue };
         let is_separated = nodes_of_providers(cluster, task)
             .is_some_and(|providers| !providers.nodes.is_empty() && !providers.nodes.contains(&node));
+        // Only a drain or a user may begin another run of a task without restarts.
+        let is_draining = cluster.tables.nodes.get(node).is_some_and(|node| node.is_moving_tasks());
+        if task.spec.forbids_restart() && task.desired_state > TaskState::Ready && !is_draining {
+            continue;
+        }
         // Services that follow each other would swap their nodes for ever.
         if is_separated && !follows_itself(cluster, task) {
             change.advance_desired_state(TaskState::Shutdown);

@@ -85,7 +85,19 @@ fn first_unmet<'a>(tables: &Tables, service: &'a Service) -> Option<(&'a Depende
 /// Once a service has run, an unmet dependency delays its updates, but not the restarts of its
 /// tasks.
 pub(crate) fn has_run(tables: &Tables, service: &Service) -> bool {
-    !service.spec.mode.is_job() && tables.tasks_of_service(service.id).any(|task| task.running_since.is_some())
+    let mut ran = tables.tasks_of_service(service.id).filter(|task| task.running_since.is_some());
+    // A service that has got its spec while it was stopped has no update that could wait. It waits like a new one.
+    let has_no_update = service.awaits_dependencies && service.update_status.is_none();
+    !service.spec.mode.is_job() && ran.any(|task| !has_no_update || task.is_runnable() || !is_dirty(service, task))
+}
+
+/// Returns whether a stop has interrupted the wait of an update for its dependencies, so that the spec has never run.
+pub(crate) fn has_interrupted_update(tables: &Tables, service: &Service) -> bool {
+    let ran = || tables.tasks_of_service(service.id).filter(|task| task.running_since.is_some());
+    let last = ran().max_by_key(|task| task.meta.version);
+    let has_run_previous =
+        last.zip(service.previous_spec.as_ref()).is_some_and(|(task, spec)| task.spec == spec.task_template);
+    has_run_previous && first_unmet(tables, service).is_some() && !has_run(tables, service)
 }
 
 /// Returns a copy of `service` with the task template, ports and routes of its previous spec. The

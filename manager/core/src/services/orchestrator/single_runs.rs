@@ -57,6 +57,7 @@ pub(crate) fn give_up_lost_runs(tables: &Tables, service: &mut Service, now: Tim
         let mut live = tasks.filter(|task| task.is_runnable()).peekable();
         if live.peek().is_some() && live.all(|task| is_lost(tables, task, now)) {
             run.state = RunState::Failed;
+            run.is_lost = true;
             run.ended_at = Some(now);
         }
     }

@@ -26,7 +26,9 @@ fn needs_restart(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, change: &Tas
         return false;
     }
     if plan.service.spec.restart_unhealthy {
-        return true;
+        // Each restart that has not helped gives the container another round of checks before the next one.
+        let rounds = task.status.past_failures.last().map_or(0, |failure| failure.number);
+        return task.running_since.is_some() || rounds > futile_restarts(plan, task);
     }
     if task.spec.keeps_data() || task.spec.forbids_restart() || task.running_since.is_none() {
         return false;
@@ -40,6 +42,13 @@ fn needs_restart(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, change: &Tas
     others.any(|other| {
         is_on_working_node(cluster, other) && other.up_since().is_some_and(|since| since <= round.created_at)
     })
+}
+
+/// Returns the number of tasks before `task` in its slot that have ended in a row without becoming healthy.
+fn futile_restarts(plan: &ServicePlan, task: &Task) -> u64 {
+    let earlier = plan.changes.iter().rev().map(|change| &change.task);
+    let earlier = earlier.filter(|other| other.slot == task.slot && !other.is_runnable());
+    earlier.take_while(|other| other.running_since.is_none() && !other.status.past_failures.is_empty()).count() as u64
 }
 
 /// Returns whether a task is stopping, or is starting an earlier task's container and has no result yet.

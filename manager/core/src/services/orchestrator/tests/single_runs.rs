@@ -104,5 +104,6 @@ fn next_tick_of_a_schedule_gives_a_lost_run_up() {
     world.pass(10 * MINUTE);
     let runs = Vec::from_iter(world.service().schedule_status.runs.iter().map(|run| run.state));
     assert_eq!(runs, [RunState::Failed, RunState::Active]);
+    assert!(world.service().schedule_status.runs[0].is_lost);
     assert_eq!(Vec::from_iter(world.live_tasks().map(|task: &Task| task.node_id)), [Some(NodeId::from_u128(2))]);
 }
