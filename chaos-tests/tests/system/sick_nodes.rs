@@ -343,7 +343,7 @@ services:
   db: {image: busybox, init: true, command: "sh -c 'dd if=/dev/zero bs=120M count=1 | sleep 999'", mem_reservation: 150m}
   leak:
     image: busybox
-    command: "sh -c 'until test -e /go; do sleep 1; done; exec dd if=/dev/zero of=/dev/null bs=300M count=1'"
+    command: "sh -c 'until test -e /go; do sleep 1; done; rm /go; exec dd if=/dev/zero of=/dev/null bs=300M count=1'"
     mem_limit: 500m
 "#);
     shell.ok("skep up");

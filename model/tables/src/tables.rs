@@ -298,7 +298,7 @@ impl Tables {
 
     /// Returns the tasks of a service, each after its [past runs](Task::past_runs).
     pub fn runs_of_service(&self, service: ServiceId) -> impl Iterator<Item = Arc<Task>> {
-        self.tasks_of_service(service).flat_map(|task| task.past_runs().map(Arc::new).chain([task.clone()]))
+        self.tasks_of_service(service).flat_map(Task::runs)
     }
 
     /// Returns the tasks assigned to a node, in the order of their IDs.

@@ -165,7 +165,7 @@ impl Project {
         let settings = SERVICES.map(|name| {
             // With `always`, Docker would also start a stopped container after a reboot.
             let policy = dice.pick(&["unless-stopped", "unless-stopped", "on-failure", "'no'"]);
-            let volumes = if dice.chance(40) { format!("['{name}:/data']") } else { "[]".to_owned() };
+            let volumes = if dice.chance(40) { format!("['data-{name}:/data']") } else { "[]".to_owned() };
             format!("restart: {policy}, volumes: {volumes}")
         });
         let dice = Dice(Xoshiro256PlusPlus::from_rng(&mut dice.0));
@@ -174,7 +174,7 @@ impl Project {
     }
 
     fn text(&self) -> String {
-        let mut text = "volumes: {a: {}, b: {}, c: {}}\nservices:\n".to_owned();
+        let mut text = "volumes: {data-a: {}, data-b: {}, data-c: {}}\nservices:\n".to_owned();
         for (index, port) in (0..SERVICES.len()).zip(self.first_port..) {
             let (name, settings, version) = (SERVICES[index], &self.settings[index], self.versions[index]);
             text += &format!(

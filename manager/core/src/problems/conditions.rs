@@ -5,7 +5,7 @@ use std::time::Duration;
 use skep_model::condition::{Condition, ConditionKind};
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
 use skep_model::remedy::Remedy;
-use skep_model::{Node, Timestamp};
+use skep_model::{Node, Task, Timestamp};
 use skep_tables::Tables;
 
 /// How long a kill for lack of memory stays a problem. Alerts are only sent for problems that last.
@@ -41,7 +41,8 @@ pub(super) fn of_unusable_disk(node: &Node) -> Option<Problem> {
 
 /// Returns the problem of a node whose kernel has recently killed a task. The shortage is then over before the node's test sees it.
 pub(super) fn of_recent_kill(tables: &Tables, node: &Node, now: Timestamp) -> Option<Problem> {
-    let killed = tables.tasks_of_node(node.id).filter_map(|task| Some((task, task.status.host_shortage.as_ref()?)));
+    let runs = tables.tasks_of_node(node.id).flat_map(Task::runs);
+    let killed = runs.filter_map(|run| run.status.host_shortage.clone().map(|largest| (run, largest)));
     let (task, largest) = killed.max_by_key(|(task, _)| task.status.timestamp)?;
     if now.since(task.status.timestamp) > KILL_REPORT_TIME
         || node.description.conditions.contains_key(&ConditionKind::Memory)

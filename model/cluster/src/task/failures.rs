@@ -3,6 +3,7 @@
 //! The leader judges them by the same rules as tasks that have failed for good. [`Task::past_runs`] therefore presents
 //! each of them as such a task.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -80,6 +81,11 @@ impl Task {
     /// Returns each past failure as a task that has ended with it, oldest first. These tasks have the ID of this one.
     pub fn past_runs(&self) -> impl Iterator<Item = Self> {
         self.status.past_failures.iter().map(|failure| self.ended_by(failure))
+    }
+
+    /// Returns the [past runs](Self::past_runs), followed by the task itself.
+    pub fn runs(self: &Arc<Self>) -> impl Iterator<Item = Arc<Self>> {
+        self.past_runs().map(Arc::new).chain([self.clone()])
     }
 
     /// Returns the task as it would be if `failure` had ended it.

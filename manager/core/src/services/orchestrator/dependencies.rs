@@ -151,7 +151,7 @@ fn unmet(tables: &Tables, waiting: &Service, dependency: &Dependency) -> Option<
         DependencyCondition::ServiceHealthy => "is healthy",
         DependencyCondition::ServiceCompletedSuccessfully => "has completed",
     };
-    let runs = tasks.iter().flat_map(|&task| task.past_runs().map(Arc::new).chain([task.clone()]));
+    let runs = tasks.iter().flat_map(|task| task.runs());
     let last_failed = runs.filter(|task| has_failed(task)).max_by_key(|task| task.meta.spec_version);
     let last_failure = last_failed.map(|task| task.status.error.clone());
     Some(Wait { reason: format!("waits until {name} {condition}"), last_failure })

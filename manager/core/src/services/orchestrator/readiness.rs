@@ -119,7 +119,7 @@ pub(crate) fn assess_slots(
     let current = || plan.changes.iter().map(|change| &change.task).filter(is_current);
     // The last change of a task counts, and not its creation: a task may have waited for a dependency, for an operation on
     // its volumes, or for its restart delay.
-    let runs = current().flat_map(|task| task.past_runs().map(Arc::new).chain([task.clone()]));
+    let runs = current().flat_map(Task::runs);
     let recent: Vec<Arc<Task>> = runs.filter(|task| task.meta.version > since).collect();
     let failed: Vec<_> = recent.iter().filter(|task| has_failed(task)).cloned().collect();
     let counts = count_slots(&plan, &cluster, slots, may_finish);
