@@ -43,7 +43,7 @@ fn options_of_compose_choose_the_services_that_restart() {
     require_root!();
     let cluster = TestCluster::swarm(1, 1);
     let shell = shop(&cluster);
-    let task = |name: &str| shell.ok(&format!("skep ps -q --filter name=shop_{name}"));
+    let task = |name: &str| shell.ok(&format!("skep inspect -f '{{{{.State.StartedAt}}}}' {name}"));
     let restarts = |command: &str| {
         let before = ["db", "web"].map(task);
         shell.ok(command);
@@ -53,7 +53,9 @@ fn options_of_compose_choose_the_services_that_restart() {
     shell.ok("skep up -d --wait; skep exec web true");
     assert_eq!(restarts("skep up --force-recreate web"), [false, true]);
     assert_eq!(restarts("MODE=b skep up --no-deps --force-recreate web"), [false, true]);
+    let container = shell.ok("skep ps -qf name=shop_web");
     assert_eq!(restarts("MODE=b skep up"), [true, true]);
+    assert_eq!(shell.ok("skep ps -qf name=shop_web"), container, "a dependent keeps its container");
 }
 
 #[test]

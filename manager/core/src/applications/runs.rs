@@ -94,10 +94,10 @@ pub(super) fn create(
     service_state::check_manual_run(&wanted)?;
 
     // Check it against the services that keep running.
+    check_no_orphan_writes(tables, &application, &deployment, &wanted)?;
     for other in services_of(tables, &application).filter(|other| has_same_program(&other.spec, &wanted)) {
         check_no_second_replica(tables, other, &wanted, request)?;
     }
-    check_no_orphan_writes(tables, &application, &deployment, &wanted)?;
     warn_about_dependencies(tables, &application, &wanted, notes);
     add_risks(draft, &application, &deployment, &spec, notes);
 
