@@ -111,7 +111,7 @@ fn import_image(node: &Host, docker: &Dockerd<'_>) {
     });
 }
 
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 enum Engine {
     Docker,
     Skep,
@@ -142,6 +142,7 @@ impl Lab<'_> {
 }
 
 /// A container, as the Engine API describes it.
+#[derive(Debug)]
 struct Container {
     /// `None` if it has exited.
     pid: Option<u32>,
@@ -240,7 +241,10 @@ impl Project {
         for engine in ENGINES {
             let Some(pid) = self.settled(lab, engine)[service].pid else { continue };
             ask(pid, action).unwrap();
-            self.await_container(lab, engine, service, |container| container.health == health);
+            // Docker does not act on the result, and version 20.10 runs no more checks after a restart of its daemon.
+            if engine == Engine::Skep {
+                self.await_container(lab, engine, service, |container| container.health == health);
+            }
         }
     }
 
@@ -285,8 +289,9 @@ impl Project {
     }
 
     fn await_container(&self, lab: Lab<'_>, engine: Engine, service: &str, is_done: impl Fn(&Container) -> bool) {
-        wait_for(&format!("{service} has changed\n{}", self.describe()), LIMIT, || {
-            if is_done(&self.settled(lab, engine)[service]) { Ok(()) } else { Err(String::new()) }
+        wait_for(&format!("{service} has changed under {engine:?}\n{}", self.describe()), LIMIT, || {
+            let container = &self.settled(lab, engine)[service];
+            if is_done(container) { Ok(()) } else { Err(format!("{container:?}")) }
         });
     }
 
