@@ -87,6 +87,7 @@ mod requests;
 mod returning_nodes;
 mod risks;
 mod routes;
+mod routing;
 mod runtimes;
 mod scaling;
 #[cfg(feature = "sdk")]

@@ -30,11 +30,11 @@ fn create_objects(host: &Host, bound: &Path) {
 }
 
 /// Lists everything on a host that a daemon could leave behind: interfaces, firewall tables,
-/// mounts, processes and cgroups.
+/// mounts, processes and cgroups. The table that keeps the host from routing stays, as IP forwarding does.
 fn list_objects(host: &Host) -> String {
     let dir = host.dir().display();
     let script = format!(
-        "ip -o link | cut -d: -f2 | cut -d@ -f1; nft list tables; grep -o ' {dir}/[^ ]*' /proc/self/mountinfo; \
+        "ip -o link | cut -d: -f2 | cut -d@ -f1; nft list tables | grep -v skep_uplinks; grep -o ' {dir}/[^ ]*' /proc/self/mountinfo; \
          ls -d {dir}/run {dir}/mounts-run 2>/dev/null; \
          pgrep -af {dir}/ | grep -v -e sleep -e pgrep -e 'sh -c' | cut -d' ' -f2-; \
          find /sys/fs/cgroup -type d -path '*{}/*'",

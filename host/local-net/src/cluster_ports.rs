@@ -103,7 +103,7 @@ impl LocalNetworks {
 
 /// Returns the address families of this host. IPv6 needs rules even if no network uses it, because
 /// containers can send to link-local addresses.
-fn families() -> impl Iterator<Item = Family> {
+pub(super) fn families() -> impl Iterator<Item = Family> {
     std::iter::once(Family::V4).chain(has_ipv6().then_some(Family::V6))
 }
 

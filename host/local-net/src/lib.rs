@@ -21,6 +21,7 @@ mod records;
 mod removal;
 mod renumbering;
 mod repairs;
+mod routing;
 mod ruleset;
 mod subnets;
 
@@ -66,6 +67,7 @@ use crate::forwarder::{PortProxy, host_port_problem};
 use crate::lease::{AddressLease, LeasedEndpoint, pick_address, pick_address_v6, pick_ports, taken_addresses};
 use crate::links::{create_bridge, create_veth, host_link};
 use crate::names::LinksByNetwork;
+use crate::routing::RoutingGuard;
 use crate::ruleset::TABLE;
 
 /// The prefix length of link-local addresses (RFC 3927).
@@ -105,6 +107,7 @@ pub struct LocalNetworks {
     closed_web_ports: Mutex<Option<&'static str>>,
     /// The changes by other programs that the daemon has undone, each with the time of its last repair.
     repairs: Mutex<BTreeMap<String, SystemTime>>,
+    routing: Arc<RoutingGuard>,
     opens_firewalls: bool,
     is_ipv6_only: bool,
     /// The interface indexes of the bridges that were set up since the daemon's start, by network
@@ -137,6 +140,7 @@ impl LocalNetworks {
     ) -> io::Result<Self> {
         let netns_dir = run_dir.join("netns");
         fs::create_dir_all(&netns_dir)?;
+        let routing = Arc::new(RoutingGuard::open(config, &dir));
         skep_host_files::disk::prepare_store(&dir);
         let all =
             load_networks(config, pools, &dir)?.into_iter().map(|network| (network.id.clone(), network)).collect();
@@ -151,6 +155,7 @@ impl LocalNetworks {
             firewall_problems: watch::Sender::default(),
             closed_web_ports: Mutex::default(),
             repairs: Mutex::default(),
+            routing,
             opens_firewalls: config.opens_firewalls,
             is_ipv6_only: config.is_ipv6_only,
             indexes: tokio::sync::Mutex::default(),

@@ -73,6 +73,8 @@ pub struct BridgeConfig {
     /// Whether to add rules to other firewalls on the host, such as firewalld, that allow the
     /// traffic of containers.
     pub opens_firewalls: bool,
+    /// Whether the host may route between its uplinks. `None` keeps the host as it was before Skep's first start.
+    pub is_router: Option<bool>,
     /// Whether containers need IPv6 to reach the internet.
     pub is_ipv6_only: bool,
 }
@@ -89,6 +91,7 @@ impl Default for BridgeConfig {
             icc_disabled: false,
             options: BTreeMap::new(),
             opens_firewalls: true,
+            is_router: None,
             is_ipv6_only: false,
         }
     }

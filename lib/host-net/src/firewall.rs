@@ -28,9 +28,9 @@ const CHAIN: &str = "SKEP-FORWARD";
 /// chain, too.
 const USER_CHAIN: &str = "DOCKER-USER";
 /// The comment that marks our rules in tables of other programs.
-const COMMENT: &str = "skep";
+pub(crate) const COMMENT: &str = "skep";
 /// The netfilter address family `inet`, which covers both IPv4 and IPv6.
-const INET: u8 = 1;
+pub(crate) const INET: u8 = 1;
 const IPV4: u8 = 2;
 const IPV6: u8 = 10;
 pub(crate) const FIREWALLD: &str = "firewalld";
@@ -210,7 +210,7 @@ pub(crate) fn run(program: &str, args: &[&str]) -> io::Result<String> {
 }
 
 /// Applies changes of iptables rules in one transaction.
-fn restore(program: &str, script: &str) -> io::Result<()> {
+pub(crate) fn restore(program: &str, script: &str) -> io::Result<()> {
     let mut child = Command::new(format!("{program}-restore"))
         .args(["--noflush", "--wait", "5"])
         .stdin(Stdio::piped())
@@ -237,7 +237,8 @@ mod tests {
 
     #[test]
     fn rules_are_added_once_where_something_is_dropped() {
-        let foreign = |restricts| ForeignRule { handle: 3, comment: String::new(), device: None, restricts };
+        let foreign =
+            |restricts| ForeignRule { handle: 3, comment: String::new(), device: None, restricts, accepts: !restricts };
         assert_eq!(changes(false, &[foreign(false)], &devices()), None);
         let all = devices();
         let wanted: Vec<&String> = all.iter().collect();
@@ -248,6 +249,7 @@ mod tests {
             comment: COMMENT.into(),
             device: Some(device.into()),
             restricts: false,
+            accepts: true,
         };
         let rules: Vec<_> = [(4, "br-1"), (5, "br-1"), (6, "skep0"), (7, "skep0")].map(own).into();
         assert_eq!(changes(true, &rules, &all), None);

@@ -12,6 +12,7 @@ use rtnetlink::{Handle, LinkUnspec};
 
 use crate::ipv6::{Ipv6Prefix, add_ipv6_address, allow_ipv6, forward_ipv6, has_ipv6};
 use crate::netlink::{dump, ignore_already_exists, link};
+use crate::nftables::Family;
 
 /// The host's end of the veth pair to the network namespace of the overlay networks.
 pub const MESH_DEVICE: &str = "skep-mesh";
@@ -100,7 +101,7 @@ impl HostLink {
                 differences.push(format!("{} was {old}", name.replace('/', ".")));
             }
         }
-        if self.addresses.iter().any(|(address, _)| address.is_ipv6()) && read_sysctl(FORWARDING_V6) != "1" {
+        if self.addresses.iter().any(|(address, _)| address.is_ipv6()) && !forwards(Family::V6) {
             forward_ipv6()?;
             differences.push(format!("{} was 0", FORWARDING_V6.replace('/', ".")));
         }
@@ -124,10 +125,10 @@ pub fn ensure_sysctl(name: &str, value: &str) -> io::Result<Option<String>> {
     Ok(Some(old))
 }
 
-/// Returns whether the calling thread's namespace forwards IPv4 packets.
+/// Returns whether the calling thread's namespace forwards packets of `family`.
 #[must_use]
-pub fn forwards_ipv4() -> bool {
-    read_sysctl(FORWARDING) == "1"
+pub fn forwards(family: Family) -> bool {
+    read_sysctl(if family == Family::V4 { FORWARDING } else { FORWARDING_V6 }) == "1"
 }
 
 fn read_sysctl(name: &str) -> String {

@@ -21,6 +21,7 @@ pub mod routes;
 mod rule_watch;
 pub mod tcp_sockets;
 pub mod udp_probe;
+pub mod uplinks;
 pub mod web_ports;
 
 pub use features::missing_link_kinds;

@@ -52,7 +52,7 @@ impl Family {
     }
 
     /// Returns `AF_INET` or `AF_INET6`.
-    const fn number(self) -> u8 {
+    pub(crate) const fn number(self) -> u8 {
         match self {
             Self::V4 => 2,
             Self::V6 => 10,

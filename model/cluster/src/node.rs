@@ -195,6 +195,10 @@ pub struct NodeDescription {
     /// The command that opens the ports 80 and 443, if a firewall of the host blocks them for all clients.
     #[serde(skip)]
     pub closed_web_ports: Option<String>,
+    /// The reason why neighbours can use the host as a router, unless it is meant to be one.
+    #[serde(skip)]
+    #[added]
+    pub open_routing: Option<String>,
 }
 
 /// The usage of a file system, as `df` shows it. Both sizes are zero if it is unknown.

@@ -141,6 +141,8 @@ pub enum ProblemKind {
     Firewall,
     /// The weekly summary of the images that have a newer version.
     OutdatedImages,
+    /// Neighbours can use the node as a router.
+    Routing,
 }
 
 impl ProblemKey {

@@ -117,6 +117,7 @@ fn node() -> Node {
             answering_down_nodes: BTreeSet::new(),
             devices: Vec::new(),
             closed_web_ports: None,
+            open_routing: None,
             paused_tasks: BTreeSet::new(),
             boot: None,
             needs_reboot: false,

@@ -88,6 +88,9 @@ pub struct DaemonArgs {
     /// Default host IP address to publish container ports on [default: all addresses]
     #[arg(long, value_name = "ADDRESS")]
     pub ip: Option<String>,
+    /// Let this host route between its networks [default: as before the first start]
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", hide_possible_values = true)]
+    pub ip_forward_no_drop: Option<bool>,
     /// Use a userland proxy for published ports where firewall rules do not apply [default: true]
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", hide_possible_values = true)]
     pub userland_proxy: Option<bool>,
@@ -231,9 +234,6 @@ pub struct DockerdCompatArgs {
     pub ip_forward: Option<bool>,
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", hide = true)]
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub ip_forward_no_drop: Option<bool>,
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", hide = true)]
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub ip_masq: Option<bool>,
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", hide = true)]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -313,6 +313,7 @@ pub(super) struct ConfigFile {
     pub(super) fixed_cidr_v6: Option<String>,
     pub(super) mtu: Option<u32>,
     pub(super) ip: Option<String>,
+    pub(super) ip_forward_no_drop: Option<bool>,
     pub(super) userland_proxy: Option<bool>,
     pub(super) default_network_opts: BTreeMap<String, BTreeMap<String, String>>,
     pub(super) host_gateway_ip: Option<String>,

@@ -19,7 +19,7 @@ enum AcceptedValues {
 
 /// Settings of dockerd that Skep restricts or ignores. Each entry has the name, the accepted
 /// values, and the reason for rejecting any other value.
-const FIXED: [(&str, AcceptedValues, &str); 25] = [
+const FIXED: [(&str, AcceptedValues, &str); 24] = [
     ("allow-nondistributable-artifacts", AcceptedValues::Any, ""),
     ("authorization-plugins", AcceptedValues::Empty, "plugins are not supported"),
     // The build cache is only pruned on request.
@@ -35,7 +35,6 @@ const FIXED: [(&str, AcceptedValues, &str); 25] = [
     ("features", AcceptedValues::Any, ""),
     ("firewall-backend", AcceptedValues::OneOf(&["nftables"]), "port publishing and masquerading need nftables"),
     ("ip-forward", AcceptedValues::NotFalse, "traffic to and from containers needs IP forwarding"),
-    ("ip-forward-no-drop", AcceptedValues::Any, ""),
     (
         "ip-masq",
         AcceptedValues::NotFalse,

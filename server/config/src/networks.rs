@@ -103,6 +103,7 @@ fn bridge(args: &DaemonArgs, file: &ConfigFile, pools: &[AddressPool], problems:
         icc_disabled: args.icc.or(file.icc) == Some(false),
         // Docker users set `iptables=false` to manage the firewall themselves.
         opens_firewalls: args.fixed.iptables != Some(false) && file.others.get("iptables") != Some(&false.into()),
+        is_router: args.ip_forward_no_drop.or(file.ip_forward_no_drop),
         ..BridgeConfig::default()
     };
     let has_custom_pools = !args.default_address_pools.is_empty() || !file.default_address_pools.is_empty();

@@ -15,7 +15,8 @@ use skep_engine::{
     ContainerState, can_limit_swap, has_apparmor, has_cgroup_controller, has_cgroups_v2, host_name, memory_total,
 };
 use skep_host_files::mounts::file_system_type;
-use skep_host_net::host_link::forwards_ipv4;
+use skep_host_net::host_link::forwards;
+use skep_host_net::nftables::Family;
 use skep_http::filters::Filters;
 use skep_http::query::Query;
 use skep_http::state::{DaemonState, ReloadableSettings};
@@ -161,7 +162,7 @@ fn host_info() -> Info {
         cpu_shares: has_cgroup_controller("cpu"),
         cpu_set: has_cgroup_controller("cpuset"),
         pids_limit: has_cgroup_controller("pids"),
-        ipv4_forwarding: forwards_ipv4(),
+        ipv4_forwarding: forwards(Family::V4),
         nfd: std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count),
         ngoroutines: tokio::runtime::Handle::current().metrics().num_alive_tasks(),
         system_time: Timestamp::from_system(std::time::SystemTime::now()),
@@ -195,7 +196,14 @@ fn network_warnings(state: &State) -> Vec<String> {
             Timestamp::from_system(time)
         )
     });
-    networks.subnet_conflicts().into_iter().chain(repairs).map(|text| format!("WARNING: {text}")).collect()
+    let routing = networks.open_routing().map(|cause| format!("{cause}. Set ip-forward-no-drop in daemon.json"));
+    networks
+        .subnet_conflicts()
+        .into_iter()
+        .chain(repairs)
+        .chain(routing)
+        .map(|text| format!("WARNING: {text}"))
+        .collect()
 }
 
 /// Returns warnings about API listeners without TLS, with the same text as dockerd.

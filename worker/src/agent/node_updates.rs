@@ -122,6 +122,7 @@ impl NodeUpdates {
         self.description.paused_tasks = tasks_with(&self.engine, is_paused);
         self.description.devices = self.engine.cdi_devices();
         self.description.closed_web_ports = self.engine.networks().closed_web_ports().map(str::to_owned);
+        self.description.open_routing = self.engine.networks().open_routing();
         self.description.is_shutting_down = *self.is_shutting_down.borrow_and_update();
         self.update_disk();
         self.update_subnets();
@@ -181,6 +182,7 @@ impl NodeUpdates {
             || tasks_with(&self.engine, is_paused) != self.description.paused_tasks
             || self.engine.cdi_devices() != self.description.devices
             || self.engine.networks().closed_web_ports() != self.description.closed_web_ports.as_deref()
+            || self.engine.networks().open_routing() != self.description.open_routing
             || host_state::needs_reboot() != self.description.needs_reboot
             || (self.host_addresses)() != self.description.addresses
             || self.is_clock_report_due()

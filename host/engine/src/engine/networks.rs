@@ -669,6 +669,12 @@ impl Networks {
         self.local.closed_web_ports()
     }
 
+    /// Returns why neighbours can use the host as a router, unless it is meant to be one.
+    #[must_use]
+    pub fn open_routing(&self) -> Option<String> {
+        self.local.open_routing()
+    }
+
     /// Returns the changes by other programs that the daemon has undone, each with the time of its last repair.
     #[must_use]
     pub fn repairs(&self) -> Vec<(String, std::time::SystemTime)> {

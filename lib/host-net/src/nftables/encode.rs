@@ -407,6 +407,12 @@ impl Expression {
             Self::IsUnknownConnection => connection_has(STATE, STATE_KNOWN, false),
             Self::IsReply => vec![load_conntrack(DIRECTION), compare(NFT_REG_1, EQUAL, &[1])],
             Self::IsTranslated => connection_has(STATUS, STATUS_DNAT, true),
+            Self::IsNotTranslated => connection_has(STATUS, STATUS_DNAT, false),
+            Self::HasFamily(wanted) => {
+                const NFT_META_NFPROTO: u32 = 15;
+                let load = expression("meta", &[number(2, NFT_META_NFPROTO), number(1, NFT_REG_1)]);
+                vec![load, compare(NFT_REG_1, EQUAL, &[wanted.number()])]
+            }
             Self::HasConnectionMark => vec![load_conntrack(MARK), compare(NFT_REG_1, NOT_EQUAL, &[0; 4])],
             Self::ClampSegmentSize => clamp_segment_size(family),
             Self::SetConnectionMark(map) => {

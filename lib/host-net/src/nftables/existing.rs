@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use super::encode::{Element, ElementValue, NFT_SET_INTERVAL, NLM_F_CREATE};
-use super::{ChainKind, Expression, Family, Hook, HookPoint, NFT_MSG_DELRULE, NFT_MSG_NEWRULE, SetLayout, Table};
+use super::{
+    ChainKind, Expression, Family, Hook, HookPoint, NFT_MSG_DELRULE, NFT_MSG_NEWRULE, NLM_F_APPEND, SetLayout, Table,
+};
 use crate::nfnetlink::{Batch, PacketFilter, attribute, attributes, nested, text};
 
 const NFT_MSG_GETTABLE: u16 = 1;
@@ -219,11 +221,20 @@ pub fn base_chains(filter: &PacketFilter) -> io::Result<Vec<BaseChain>> {
 impl BaseChain {
     /// Adds a rule at the top of the chain.
     pub fn insert_rule(&self, rule: &[Expression], comment: &str, batch: &mut Batch) {
+        self.add_rule(rule, comment, NLM_F_CREATE, batch);
+    }
+
+    /// Adds a rule at the end of the chain.
+    pub fn append_rule(&self, rule: &[Expression], comment: &str, batch: &mut Batch) {
+        self.add_rule(rule, comment, NLM_F_CREATE | NLM_F_APPEND, batch);
+    }
+
+    fn add_rule(&self, rule: &[Expression], comment: &str, flags: u16, batch: &mut Batch) {
         let encode = |expression: &Expression| expression.encode((Family::V4, &self.table), batch);
         let expressions: Vec<Vec<u8>> = rule.iter().flat_map(encode).collect();
         let location = [text(1, &self.table), text(2, &self.name)];
         let content = [nested(4, &expressions), encode_comment(comment)];
-        batch.push(NFT_MSG_NEWRULE, NLM_F_CREATE, self.family, &[location, content].concat());
+        batch.push(NFT_MSG_NEWRULE, flags, self.family, &[location, content].concat());
     }
 
     pub fn delete_rule(&self, handle: u64, batch: &mut Batch) {
@@ -243,6 +254,8 @@ pub struct ForeignRule {
     pub device: Option<String>,
     /// Whether the rule may drop packets, or refers to other rules that may.
     pub restricts: bool,
+    /// Whether the rule may accept packets, or refers to other rules that may.
+    pub accepts: bool,
 }
 
 /// Returns the rules of a chain.
@@ -251,29 +264,42 @@ pub fn foreign_rules(filter: &PacketFilter, chain: &BaseChain) -> io::Result<Vec
     let rules = filter.list(NFT_MSG_GETRULE, chain.family, &location)?;
     let rule = |body: &Vec<u8>| {
         let rule = parse(body);
+        let verdicts = Vec::from_iter(expressions(&rule).iter().filter_map(|(name, data)| verdict(name, data)));
         Some(ForeignRule {
             handle: u64::from_be_bytes(*rule.get(&3)?.first_chunk()?),
             comment: rule.get(&7).map(|data| comment_in(data)).unwrap_or_default(),
             device: devices_in(&rule).next(),
-            restricts: expressions(&rule).iter().any(|(name, data)| restricts(name, data)),
+            restricts: verdicts.iter().any(|&verdict| verdict != Verdict::Accept),
+            accepts: verdicts.iter().any(|&verdict| verdict != Verdict::Drop),
         })
     };
     Ok(rules.iter().filter_map(rule).collect())
 }
 
-/// Returns whether an expression may drop packets, or refers to other chains.
-fn restricts(name: &str, data: &[u8]) -> bool {
-    const ACCEPT: u32 = 1;
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Accept,
+    Drop,
+    /// Another chain, a map or a program decides.
+    Elsewhere,
+}
+
+/// Returns what an expression decides about a packet, if anything.
+fn verdict(name: &str, data: &[u8]) -> Option<Verdict> {
     match name {
-        "reject" | "queue" => true,
+        "reject" => Some(Verdict::Drop),
+        "queue" => Some(Verdict::Elsewhere),
         "immediate" => {
-            let verdict = parse(data).get(&2).and_then(|value| parse(value).get(&2).map(|verdict| verdict.to_vec()));
-            verdict.is_some_and(|verdict| number_in(&parse(&verdict), 1) != Some(ACCEPT))
+            let verdict = parse(parse(parse(data).get(&2)?).get(&2)?);
+            match number_in(&verdict, 1) {
+                Some(0) => Some(Verdict::Drop),
+                Some(1) => Some(Verdict::Accept),
+                _ => Some(Verdict::Elsewhere),
+            }
         }
-        // A lookup into register 0 is a verdict map, which may drop the packet or jump to another
-        // chain.
-        "lookup" => number_in(&parse(data), 3) == Some(0),
-        _ => false,
+        // A lookup into register 0 is a verdict map.
+        "lookup" => (number_in(&parse(data), 3) == Some(0)).then_some(Verdict::Elsewhere),
+        _ => None,
     }
 }
 

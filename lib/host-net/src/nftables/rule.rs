@@ -84,6 +84,9 @@ pub enum Expression {
     IsReply,
     /// The destination of the connection has been translated.
     IsTranslated,
+    IsNotTranslated,
+    /// Matches the packets of one family, in a table for both.
+    HasFamily(Family),
     HasConnectionMark,
 
     /// Limits the segment size of new TCP connections to the MTU of the route.
@@ -184,6 +187,9 @@ impl Expression {
             Self::IsUnknownConnection => "ct state & (established | related) == 0".into(),
             Self::IsReply => "ct direction reply".into(),
             Self::IsTranslated => "ct status dnat".into(),
+            Self::IsNotTranslated => "ct status ! dnat".into(),
+            Self::HasFamily(Family::V4) => "meta nfproto ipv4".into(),
+            Self::HasFamily(Family::V6) => "meta nfproto ipv6".into(),
             Self::HasConnectionMark => "ct mark != 0".into(),
             Self::ClampSegmentSize => "tcp flags syn tcp option maxseg size set rt mtu".into(),
             Self::SetConnectionMark(map) => format!("ct mark set ether saddr map @{map}"),

@@ -256,7 +256,22 @@ fn of_ready_node(tables: &Tables, node: &Node, reachable: &BTreeSet<u64>) -> Vec
     }
     problems.extend(description.port_conflicts.iter().filter_map(|conflict| port_conflict(tables, node, conflict)));
     problems.extend(closed_web_ports(tables, node));
+    problems.extend(open_routing(node));
     problems
+}
+
+fn open_routing(node: &Node) -> Option<Problem> {
+    let cause = node.description.open_routing.clone()?;
+    let name = node.display_name();
+    let problem = of_node(node, ProblemKind::Routing, format!("neighbours can use node {name} as a router"), cause);
+    let close = format!("Set \"ip-forward-no-drop\": false in daemon.json on {name}, and restart its daemon");
+    Some(
+        problem.with_remedy(
+            Remedy::say(close)
+                .or(Remedy::say("Let the host's firewall drop forwarded packets by default"))
+                .or(Remedy::say("If the host is meant to route, set the key to true")),
+        ),
+    )
 }
 
 /// Returns a problem if a node serves routes for other hosts, and its firewall keeps all visitors out.

@@ -150,6 +150,7 @@ fn truncate_lists(description: &mut NodeDescription) {
         .chain(programs)
         .chain(&mut description.floating_ip_problem)
         .chain(&mut description.closed_web_ports)
+        .chain(&mut description.open_routing)
         .chain(&mut description.devices)
     {
         problem.truncate(problem.floor_char_boundary(PROBLEM_LEN_MAX));
