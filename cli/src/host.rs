@@ -105,7 +105,7 @@ pub(crate) fn run_helper(args: &[OsString]) -> Option<ExitCode> {
         "shim-mounts" => skep_engine::late_mounts_main(path(2)?, path(3)?, text(4)?, text(5)?),
         "shim-watch" => skep_engine::watch_main(path(2)?, number(3)?, [number(4)?, number(5)?, number(6)?]),
         "archive-in" => skep_engine::archive_in_main(path(2)?, path(3)?, path(4)?, text(5)?, text(6)?, text(7)?),
-        "archive-out" => skep_engine::archive_out_main(path(2)?, path(3)?, path(4)?, text(5)?),
+        "archive-out" => skep_engine::archive_out_main(path(2)?, text(3)?),
         "backup-helper" => skep_backup::helper_main(),
         "forward" => skep_local_net::forward_main(path(2)?),
         "freeze" => skep_engine::freeze_main(number(2)?, args.get(3..)?),

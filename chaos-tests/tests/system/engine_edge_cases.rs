@@ -172,3 +172,32 @@ fn copies_respect_the_root_directory_and_mounts() {
     host.docker(&["cp", &local("tree/."), "box:/"]);
     assert_eq!(host.ok(&["run", "--rm", "-v", "notes:/data", "busybox", "cat", "/data/note"]), "in the volume");
 }
+
+#[test]
+fn copy_of_a_directory_has_the_mounts_below_it() {
+    require_root!();
+    let cluster = TestCluster::with_busybox();
+    let shell = crate::sick_nodes::terminal(cluster.host(1));
+    shell.ok("mkdir share bound; echo shared >share/file; echo bound >bound/file; echo single >single
+        skep volume create -o type=none -o o=bind -o device=$PWD/share share
+        skep run -d --init --name app -v /app/data -v /app/data/inner -v share:/app/share -v $PWD/bound:/app/bound \\
+            -v $PWD/single:/app/single busybox sleep 1000
+        skep exec app sh -c 'cd /app; echo own >own; echo data >data/file; echo inner >data/inner/file'");
+    let read = "cat own data/file data/inner/file share/file bound/file single | xargs";
+    for _ in ["running", "stopped"] {
+        for source in ["/app", "/app/.", "/"] {
+            let dir = if source == "/" { "copy/app" } else { "copy" };
+            let copied = shell.ok(&format!("rm -rf copy; skep cp app:{source} copy; cd {dir}; {read}"));
+            assert_eq!(copied.trim(), "own data inner shared bound single", "{source}");
+        }
+        assert_eq!(shell.ok("skep cp app:/app - | tar -t | sort | uniq -d"), "", "no name appears twice");
+        shell.prints("skep cp app:/app/single - | tar -xO single", "single");
+        // As in Docker, an export has no volumes.
+        assert!(!shell.ok("skep export app | tar -t").contains("app/data/file"));
+        shell.ok("skep stop app");
+    }
+
+    // More than the pipes between the two commands can hold.
+    shell.ok("head -c 20M /dev/urandom >bound/large; skep cp app:/app/bound - | skep cp - app:/app/share");
+    shell.ok("cmp bound/large share/bound/large; skep start app; skep exec app test -s /app/share/bound/large");
+}

@@ -1,6 +1,6 @@
 //! Packs layer directories in the format of overlayfs into tar archives as used by registries.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
@@ -81,27 +81,43 @@ impl<W: Write> Write for HashingWriter<W> {
 /// Writes a directory's content as a layer archive: entries in alphabetical order, and overlayfs
 /// whiteouts as `.wh.` files.
 fn pack(dir: &Path, to: impl Write) -> io::Result<()> {
-    let mut packer = Packer { tar: tar::Builder::new(to), links: BTreeMap::new(), whiteouts: true };
-    packer.tar.follow_symlinks(false);
+    let mut packer = Packer::new(to, true);
     packer.children(dir, Path::new(""))?;
     packer.tar.into_inner()?.flush()
 }
 
-/// Writes the file or directory at `path` to an archive under `name`. Does not convert whiteouts,
-/// and skips sockets. If `name` is `/`, all paths in the archive are absolute.
-pub fn pack_tree(path: &Path, name: &Path, to: impl Write) -> io::Result<()> {
-    let mut packer = Packer { tar: tar::Builder::new(to), links: BTreeMap::new(), whiteouts: false };
-    packer.tar.follow_symlinks(false);
-    packer.tar.preserve_absolute(true);
-    packer.entry(path, name)?;
-    packer.tar.into_inner()?.flush()
+/// A writer of one archive from several trees, such as a directory and the volumes that are mounted below it.
+pub struct TreePacker<W: Write>(Packer<W>);
+
+impl<W: Write> std::fmt::Debug for TreePacker<W> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("TreePacker").finish_non_exhaustive()
+    }
+}
+
+impl<W: Write> TreePacker<W> {
+    /// `names` are the names of all trees in the archive. A tree hides what another one has under its name.
+    pub fn new(to: W, names: BTreeSet<PathBuf>) -> Self {
+        let mut packer = Packer::new(to, false);
+        packer.hidden = names;
+        packer.tar.preserve_absolute(true);
+        Self(packer)
+    }
+
+    /// Adds the file or directory `path`. If `name` is empty, only adds the content of the directory.
+    pub fn add(&mut self, path: &Path, name: &Path) -> io::Result<()> {
+        if name.is_empty() { self.0.children(path, name) } else { self.0.entry(path, name) }
+    }
+
+    pub fn finish(self) -> io::Result<()> {
+        self.0.tar.into_inner()?.flush()
+    }
 }
 
 /// Writes the content of `dir`, without the directory itself, to an archive. Does not convert
 /// whiteouts.
 pub fn pack_children(dir: &Path, to: impl Write) -> io::Result<()> {
-    let mut packer = Packer { tar: tar::Builder::new(to), links: BTreeMap::new(), whiteouts: false };
-    packer.tar.follow_symlinks(false);
+    let mut packer = Packer::new(to, false);
     packer.children(dir, Path::new(""))?;
     packer.tar.into_inner()?.flush()
 }
@@ -113,14 +129,25 @@ struct Packer<W: Write> {
     links: BTreeMap<(u64, u64), PathBuf>,
     /// Whether to convert overlayfs whiteouts to `.wh.` files.
     whiteouts: bool,
+    /// The names that are left out of their directories.
+    hidden: BTreeSet<PathBuf>,
 }
 
 impl<W: Write> Packer<W> {
+    fn new(to: W, whiteouts: bool) -> Self {
+        let mut tar = tar::Builder::new(to);
+        tar.follow_symlinks(false);
+        Self { tar, links: BTreeMap::new(), whiteouts, hidden: BTreeSet::new() }
+    }
+
     fn children(&mut self, dir: &Path, name: &Path) -> io::Result<()> {
         let mut entries: Vec<_> = fs::read_dir(dir)?.collect::<Result<_, _>>()?;
         entries.sort_by_key(fs::DirEntry::file_name);
         for entry in entries {
-            self.entry(&entry.path(), &name.join(entry.file_name()))?;
+            let name = name.join(entry.file_name());
+            if !self.hidden.contains(&name) {
+                self.entry(&entry.path(), &name)?;
+            }
         }
         Ok(())
     }

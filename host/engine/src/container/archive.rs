@@ -4,10 +4,11 @@
 //! archive code runs in a separate process that uses the container's root as its own root
 //! directory, so that symlinks cannot lead to the host's files.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use skep_images::layer;
+use serde::{Deserialize, Serialize};
+use skep_images::layer::TreePacker;
 use skep_images::mount_points::MountPoints;
 use skep_images::unpack::{self, UnpackOptions};
 
@@ -19,14 +20,32 @@ pub(crate) const NOT_A_DIRECTORY: i32 = 45;
 /// non-directory, and the other way round.
 pub(crate) const KEEP_KINDS: &str = "keep";
 
-/// Runs `skep archive-out USERS ROOT PATH NAME`: writes the file or directory PATH to standard
-/// output, named NAME in the archive. If NAME is empty, writes the content of the directory
-/// instead. USERS is the path of a user namespace to enter, or empty.
-pub fn archive_out_main(users: &Path, root: &Path, path: &Path, name: &str) -> i32 {
-    finish(enter(users, root).and_then(|()| {
-        let out = io::BufWriter::with_capacity(1 << 16, io::stdout().lock());
-        if name.is_empty() { layer::pack_children(path, out) } else { layer::pack_tree(path, Path::new(name), out) }
-    }))
+/// A file or directory that goes into an archive.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ArchivePart {
+    /// The directory that no symlink may leave.
+    pub(crate) root: PathBuf,
+    pub(crate) inside: PathBuf,
+    /// The name in the archive. If it is empty, the archive gets the content of the directory instead.
+    pub(crate) name: PathBuf,
+}
+
+/// Runs `skep archive-out USERS PARTS`: writes the JSON list PARTS to standard output, as one archive. USERS is the path of a
+/// user namespace to enter, or empty.
+pub fn archive_out_main(users: &Path, parts: &str) -> i32 {
+    finish(serde_json::from_str(parts).map_err(io::Error::from).and_then(|parts: Vec<_>| pack(users, &parts)))
+}
+
+fn pack(users: &Path, parts: &[ArchivePart]) -> io::Result<()> {
+    let roots = parts.iter().map(|part| fs::File::open(&part.root)).collect::<io::Result<Vec<_>>>()?;
+    enter_users(users)?;
+    let out = io::BufWriter::with_capacity(1 << 16, io::stdout().lock());
+    let mut packer = TreePacker::new(out, parts.iter().map(|part| part.name.clone()).collect());
+    for (part, root) in parts.iter().zip(roots) {
+        enter_root(&root)?;
+        packer.add(&part.inside, &part.name)?;
+    }
+    packer.finish()
 }
 
 /// Runs `skep archive-in USERS ROOT PATH KINDS OWNER MOUNTS`: extracts standard input to the
@@ -38,7 +57,9 @@ pub fn archive_in_main(users: &Path, root: &Path, path: &Path, kinds: &str, owne
     let options = UnpackOptions { no_overwrite_dir_non_dir: kinds == KEEP_KINDS, owner, skips_devices: false };
     let mounts = serde_json::from_str(mounts).map_err(io::Error::from).and_then(MountPoints::open);
     finish(mounts.and_then(|mounts| {
-        enter(users, root)?;
+        let root = fs::File::open(root)?;
+        enter_users(users)?;
+        enter_root(&root)?;
         let meta = fs::metadata(path)?;
         if !meta.is_dir() {
             return Err(io::Error::from(io::ErrorKind::NotADirectory));
@@ -51,13 +72,14 @@ pub fn archive_in_main(users: &Path, root: &Path, path: &Path, kinds: &str, owne
     }))
 }
 
-fn enter(users: &Path, root: &Path) -> io::Result<()> {
-    // Change to `root` first: after entering the user namespace, this process may lack the
-    // permission to look up that path.
-    std::env::set_current_dir(root)?;
-    if !users.is_empty() {
-        skep_process::helper::enter_user_namespace(&fs::File::open(users)?)?;
-    }
+/// Enters a user namespace, unless `users` is empty. Open the root directories first: afterwards, this process may lack the
+/// permission to look up their paths.
+fn enter_users(users: &Path) -> io::Result<()> {
+    if users.is_empty() { Ok(()) } else { skep_process::helper::enter_user_namespace(&fs::File::open(users)?) }
+}
+
+fn enter_root(root: &fs::File) -> io::Result<()> {
+    nix::unistd::fchdir(root)?;
     nix::unistd::chroot(".")?;
     std::env::set_current_dir("/")
 }

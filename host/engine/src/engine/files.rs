@@ -2,11 +2,12 @@
 
 mod commit;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, Weak};
 use std::{fmt, fs, io};
 
 pub use commit::{CommitOptions, FileChange};
@@ -25,8 +26,8 @@ use super::images::Images;
 use super::launch::INIT;
 use super::mounter::{RootfsGuard, RootfsMounter};
 use super::table::ContainerTable;
-use super::volumes::{Volumes, volume_names};
-use crate::container::archive::{KEEP_KINDS, NOT_A_DIRECTORY, NOT_FOUND};
+use super::volumes::{SharesGuard, Volumes, volume_names};
+use crate::container::archive::{ArchivePart, KEEP_KINDS, NOT_A_DIRECTORY, NOT_FOUND};
 use crate::container::config::MountSource;
 use crate::container::id_map::UserRemap;
 use crate::container::mount_setup::populate_volumes;
@@ -72,10 +73,21 @@ struct ContainerFiles {
     /// The source directories of the mounts in which `locate` found paths. They are kept open
     /// because the results of `locate` refer to their file descriptors.
     mounted_directories: Vec<fs::File>,
-    // The order of these fields matters: the file system is unmounted before the lock is released.
-    _mounted: RootfsGuard,
-    _guard: Option<tokio::sync::OwnedMutexGuard<()>>,
+    /// `None` if the container runs.
+    stopped: Option<Arc<StoppedMounts>>,
 }
+
+/// The mounts of a stopped container. All accesses share them, so that one can wait for the output of another.
+struct StoppedMounts {
+    // The order of these fields matters: the file systems are unmounted before the lock is released.
+    _shares: Option<SharesGuard>,
+    _rootfs: RootfsGuard,
+    /// Keeps the container from starting.
+    _operation: tokio::sync::OwnedMutexGuard<()>,
+}
+
+/// The place where the accesses to one container find its [`StoppedMounts`].
+type SharedMounts = Arc<tokio::sync::Mutex<Weak<StoppedMounts>>>;
 
 impl ContainerFiles {
     fn no_such_file(&self, path: &str) -> EngineError {
@@ -149,6 +161,8 @@ pub struct Files {
     helper: Arc<HelperProgram>,
     table: Arc<ContainerTable>,
     events: Arc<Events>,
+    /// By container ID.
+    stopped_mounts: Mutex<BTreeMap<String, SharedMounts>>,
 }
 
 impl fmt::Debug for Files {
@@ -168,7 +182,7 @@ impl Files {
         table: Arc<ContainerTable>,
         events: Arc<Events>,
     ) -> Self {
-        Self { containers, mounter, images, volumes, helper, table, events }
+        Self { containers, mounter, images, volumes, helper, table, events, stopped_mounts: Mutex::default() }
     }
 
     /// Returns where a path of the container is on the host: in the root file system, or in the
@@ -217,6 +231,11 @@ impl Files {
             };
             let target = resolve(Path::new(&mount.target));
             let depth = target.components().count();
+            if container_path == target
+                && let Some(location) = locate_mounted_file(&source, &subpath, &target, mount.read_only)
+            {
+                return location;
+            }
             if let Ok(rest) = container_path.strip_prefix(&target)
                 && depth > best.0
                 && source.is_dir()
@@ -289,14 +308,7 @@ impl Files {
             // Check for an exit only after opening `root`. If the container still runs now, `root`
             // refers to its mounted file system, and stays valid even after an unmount.
             if !container.has_exited() {
-                let mounted = RootfsGuard::of_running(container.clone());
-                return Ok(ContainerFiles {
-                    container,
-                    root: root?,
-                    mounted_directories: Vec::new(),
-                    _mounted: mounted,
-                    _guard: None,
-                });
+                return Ok(ContainerFiles { container, root: root?, mounted_directories: Vec::new(), stopped: None });
             }
             let mut state = container.watch_state();
             // Wait until the exit is recorded. `wait_for` cannot fail, because `container` owns the
@@ -305,12 +317,47 @@ impl Files {
                 state.wait_for(|state| !matches!(state, ContainerState::Running(running) if running.has_exited)).await,
             );
         }
-        // Hold the lock so that the container cannot start while its file system is mounted for
-        // this access.
-        let guard = container.begin_operation().await?;
-        let mounted = self.mounter.mount_rootfs(&container)?;
+        let stopped = Some(self.mount_stopped(&container).await?);
         let root = open_root()?;
-        Ok(ContainerFiles { container, root, mounted_directories: Vec::new(), _mounted: mounted, _guard: Some(guard) })
+        Ok(ContainerFiles { container, root, mounted_directories: Vec::new(), stopped })
+    }
+
+    async fn mount_stopped(&self, container: &Arc<Container>) -> Result<Arc<StoppedMounts>, EngineError> {
+        let shared = {
+            let mut all = self.stopped_mounts.lock().expect("no thread panics while holding the lock");
+            let is_unused = |shared: &SharedMounts| {
+                Arc::strong_count(shared) == 1 && shared.try_lock().is_ok_and(|mounts| mounts.strong_count() == 0)
+            };
+            all.retain(|_, shared| !is_unused(shared));
+            all.entry(container.id.clone()).or_default().clone()
+        };
+        let mut shared = shared.lock().await;
+        if let Some(mounts) = shared.upgrade() {
+            return Ok(mounts);
+        }
+
+        let operation = container.begin_operation().await?;
+        let rootfs = self.mounter.mount_rootfs(container)?;
+        let shares = self.volumes.mount_shares_for(container);
+        let shares = shares.map_err(disk_error(format!("mounting the volumes of container {}", container.id)))?;
+        let mounts = Arc::new(StoppedMounts { _shares: shares, _rootfs: rootfs, _operation: operation });
+        *shared = Arc::downgrade(&mounts);
+        Ok(mounts)
+    }
+
+    /// Fails if `path` contains a volume that only a running container has mounted, or is inside of one.
+    fn require_mounted(&self, files: &ContainerFiles, path: &Path) -> Result<(), EngineError> {
+        let config = files.container.config();
+        for mount in config.mounts.iter().filter(|_| files.stopped.is_some()) {
+            let MountSource::Volume { name, .. } = &mount.source else { continue };
+            let target = root::resolve_in_root(&files.root(), Path::new(&mount.target));
+            if self.volumes.is_block_device(name) && (target.starts_with(path) || path.starts_with(&target)) {
+                return Err(EngineError::Conflict(format!(
+                    "volume {name} is on a device that another host may use: start the container to copy its files"
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the metadata of a file in a container.
@@ -318,6 +365,9 @@ impl Files {
         let mut files = self.open_files(name, path).await?;
         let HostFileLocation { root, inside, is_rootfs, container_path, .. } = self.locate(&mut files, path);
         let mut found = stat(&root, &inside).map_err(|_| files.no_such_file(path))?;
+        if let Some(name) = container_path.file_name().filter(|_| !is_rootfs) {
+            found.name = name.to_string_lossy().into_owned();
+        }
         if !found.link_target.is_empty() {
             let joined = container_path.parent().unwrap_or_else(|| Path::new("/")).join(&found.link_target);
             let target = Path::new("/").join(root::clean(&joined.to_string_lossy()));
@@ -331,18 +381,23 @@ impl Files {
     /// standard output as a tar archive.
     pub async fn read_archive(&self, name: &str, path: &str) -> Result<ArchiveProcess, EngineError> {
         let mut files = self.open_files(name, path).await?;
-        let HostFileLocation { root, inside, .. } = self.locate(&mut files, path);
+        let HostFileLocation { root, inside, container_path, .. } = self.locate(&mut files, path);
+        self.require_mounted(&files, &container_path)?;
         let found = stat(&root, &inside).map_err(|_| files.no_such_file(path))?;
         if path.ends_with('/') && found.is_file() {
             return Err(EngineError::Invalid(format!("{path}: not a directory: remove the slash at its end")));
         }
-        let child = self
-            .archiver("archive-out", &files.container, &root, &inside)
-            .arg(name_in_archive(path))
-            .stdout(Stdio::piped())
-            .stdin(Stdio::null())
-            .spawn();
-        let child = child.map_err(disk_error("starting the archiver"))?;
+        let name = PathBuf::from(name_in_archive(path));
+        let mut parts = vec![ArchivePart { root, inside, name: name.clone() }];
+        for target in mount_targets(&files).iter().filter(|&target| *target != container_path) {
+            let Ok(relative) = target.strip_prefix(&container_path) else { continue };
+            let HostFileLocation { root, inside, is_rootfs, .. } = self.locate(&mut files, &target.to_string_lossy());
+            // As in Docker, a tmpfs is not copied.
+            if !is_rootfs && stat(&root, &inside).is_ok() {
+                parts.push(ArchivePart { root, inside, name: name.join(relative) });
+            }
+        }
+        let child = self.start_packing(&files.container, &parts)?;
         self.events.emit_for_container(&files.container, "archive-path", &[("path", path.to_owned())]);
         Ok(ArchiveProcess { child, files, path: path.to_owned() })
     }
@@ -358,6 +413,7 @@ impl Files {
         let mut files = self.open_files(name, path).await?;
         let HostFileLocation { root, inside, read_only, is_rootfs, container_path } =
             self.locate(&mut files, &format!("{path}/"));
+        self.require_mounted(&files, &container_path)?;
         if read_only {
             return Err(EngineError::Forbidden(if is_rootfs {
                 "container rootfs is marked read-only: choose a path in a volume".into()
@@ -376,7 +432,8 @@ impl Files {
         let mounts = serde_json::to_string(&self.mount_points_below(&mut files, &container_path));
         let mounts = mounts.map_err(io::Error::from).map_err(disk_error("starting the archiver"))?;
         let child = self
-            .archiver("archive-in", &files.container, &root, &inside)
+            .archiver("archive-in", &files.container)
+            .args([root, inside])
             .arg(if options.no_overwrite_dir_non_dir { KEEP_KINDS } else { "" })
             .arg(owner)
             .arg(mounts)
@@ -392,29 +449,23 @@ impl Files {
     /// output as a tar archive.
     pub async fn export(&self, name: &str) -> Result<ArchiveProcess, EngineError> {
         let files = self.open_files(name, "/").await?;
-        let root = files.root();
-        let child = self
-            .archiver("archive-out", &files.container, &root, Path::new("/"))
-            .arg("")
-            .stdout(Stdio::piped())
-            .stdin(Stdio::null())
-            .spawn();
-        let child = child.map_err(disk_error("starting the archiver"))?;
+        let rootfs = ArchivePart { root: files.root(), inside: "/".into(), name: PathBuf::new() };
+        let child = self.start_packing(&files.container, &[rootfs])?;
         self.events.emit_for_container(&files.container, "export", &[]);
         Ok(ArchiveProcess { child, files, path: "/".into() })
     }
 
-    fn archiver(&self, command: &str, container: &Container, root: &Path, inside: &Path) -> Command {
+    fn start_packing(&self, container: &Container, parts: &[ArchivePart]) -> Result<Child, EngineError> {
+        let started = serde_json::to_string(parts).map_err(io::Error::from).and_then(|parts| {
+            self.archiver("archive-out", container).arg(parts).stdout(Stdio::piped()).stdin(Stdio::null()).spawn()
+        });
+        started.map_err(disk_error("starting the archiver"))
+    }
+
+    fn archiver(&self, command: &str, container: &Container) -> Command {
         let mut archiver = self.helper.command();
         let owner = container.dirs.remap.as_ref().map(UserRemap::user_namespace).unwrap_or_default();
-        archiver
-            .arg(command)
-            .arg(owner)
-            .arg(root)
-            .arg(inside)
-            .stderr(Stdio::piped())
-            .kill_on_drop(true)
-            .current_dir("/");
+        archiver.arg(command).arg(owner).stderr(Stdio::piped()).kill_on_drop(true).current_dir("/");
         archiver
     }
 
@@ -467,6 +518,26 @@ impl Files {
         });
         filled.await.map_err(io::Error::other).map_err(disk_error("filling volumes"))?
     }
+}
+
+/// Returns the resolved paths at which a container has mounts, each after those that contain it.
+fn mount_targets(files: &ContainerFiles) -> BTreeSet<PathBuf> {
+    let config = files.container.config();
+    let etc = files.container.dirs.etc_mounts(false).into_iter().map(|file| file.target);
+    let targets = config.mounts.iter().map(|mount| mount.target.clone()).chain(etc);
+    targets.map(|target| root::resolve_in_root(&files.root(), Path::new(&target))).collect()
+}
+
+/// Returns the location of a single file of the host that is mounted at `target`. Returns `None` for any other mount.
+fn locate_mounted_file(source: &Path, subpath: &Path, target: &Path, read_only: bool) -> Option<HostFileLocation> {
+    let file = fs::canonicalize(source).ok().filter(|file| subpath.is_empty() && file.is_file())?;
+    Some(HostFileLocation {
+        root: file.parent()?.to_owned(),
+        inside: Path::new("/").join(file.file_name()?),
+        container_path: target.to_owned(),
+        read_only,
+        is_rootfs: false,
+    })
 }
 
 /// Returns whether the image's `layers` may contain files in the directory `target`. If the path

@@ -80,13 +80,6 @@ pub(super) struct RootfsGuard {
     unmounts_on_drop: bool,
 }
 
-impl RootfsGuard {
-    /// Returns the guard of a running container, whose file system is already mounted.
-    pub(super) fn of_running(container: Arc<Container>) -> Self {
-        Self { container, unmounts_on_drop: false }
-    }
-}
-
 impl Drop for RootfsGuard {
     fn drop(&mut self) {
         if self.unmounts_on_drop

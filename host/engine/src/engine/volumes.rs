@@ -39,6 +39,18 @@ pub struct Volumes {
     events: Arc<Events>,
 }
 
+/// A guard that keeps the shares of a stopped container mounted.
+pub(super) struct SharesGuard {
+    volumes: Arc<Volumes>,
+    container: Arc<Container>,
+}
+
+impl Drop for SharesGuard {
+    fn drop(&mut self) {
+        self.volumes.unmount_for(&self.container.id, &self.container.config());
+    }
+}
+
 /// Notices containers that begin to run and can write to some volumes.
 pub(super) struct WriteWatch {
     /// The name and the data directory of each volume.
@@ -303,11 +315,35 @@ impl Volumes {
         }
     }
 
+    /// Returns whether a volume is a network share or a directory, which any number of hosts can mount.
+    fn is_share(&self, name: &str) -> bool {
+        let kind = self.store.get(name).and_then(|volume| volume.options.get("type").cloned());
+        matches!(kind.as_deref(), Some("nfs" | "nfs4" | "cifs" | "none" | "bind"))
+    }
+
+    pub(super) fn is_block_device(&self, name: &str) -> bool {
+        let has_files =
+            |volume: LocalVolume| volume.has_device() && volume.options.get("type").is_none_or(|kind| kind != "tmpfs");
+        self.store.get(name).is_some_and(has_files) && !self.is_share(name)
+    }
+
+    /// Mounts the network shares and directories among the volumes of a stopped container. The caller holds its `operation` lock.
+    pub(super) fn mount_shares_for(self: &Arc<Self>, container: &Arc<Container>) -> io::Result<Option<SharesGuard>> {
+        let config = container.config();
+        let shares = Vec::from_iter(volume_names(&config).filter(|name| self.is_share(name)));
+        if shares.is_empty() || container.require_running().is_ok() {
+            return Ok(None);
+        }
+        self.lock_started().insert(container.id.clone());
+        let guard = SharesGuard { volumes: self.clone(), container: container.clone() };
+        tokio::task::block_in_place(|| shares.into_iter().try_for_each(|name| self.store.mount(name).map(drop)))?;
+        Ok(Some(guard))
+    }
+
     /// Mounts and unmounts a volume that is a network share or a directory, to find wrong options before a container
     /// needs it. Leaves block devices alone, which another host may still use. Blocks.
     pub fn try_mount(&self, name: &str) -> io::Result<()> {
-        let kind = self.store.get(name).and_then(|volume| volume.options.get("type").cloned());
-        if !matches!(kind.as_deref(), Some("nfs" | "nfs4" | "cifs" | "none" | "bind")) {
+        if !self.is_share(name) {
             return Ok(());
         }
         self.store.mount(name)?;
