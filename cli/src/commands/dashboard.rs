@@ -1,7 +1,8 @@
 //! `skep dashboard`: brings a browser to the dashboard, or gives the dashboard a route.
 
+mod browser;
+
 use std::net::Ipv4Addr;
-use std::process::Stdio;
 
 use anyhow::{Context as _, ensure};
 use futures::StreamExt as _;
@@ -47,13 +48,20 @@ pub(crate) async fn run(client: &Client, args: DashboardArgs) -> anyhow::Result<
         client.put(ROUTE_PATH, &DashboardRouteBody { route: route.clone() }).await?;
         super::up::await_certificates(client, |found| found.host == route.host).await?;
         let scheme = if route.http_only { "http" } else { "https" };
-        offer_link(client, scheme, &route.host, args.no_open).await?;
-        return print_line("Others log in with the token from 'skep user add'.");
+        let link = offer_link(client, scheme, &route.host).await?;
+        print_line("Others log in with the token from 'skep user add'.")?;
+        if !args.no_open {
+            browser::open(link).await;
+        }
+        return Ok(());
     }
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await;
     let listener = listener.with_context(|| format!("cannot listen on port {}", args.port))?;
     let host = listener.local_addr()?.to_string();
-    offer_link(client, "http", &host, args.no_open).await?;
+    let link = offer_link(client, "http", &host).await?;
+    if !args.no_open {
+        tokio::spawn(browser::open(link));
+    }
     if from_environment(&["SSH_CONNECTION"]).is_some() {
         print_prose("Only this host can open it. On your own computer, run 'skep -H ssh://USER@HOST dashboard'.")?;
     }
@@ -78,30 +86,10 @@ async fn forward(client: &Client, host: &str, mut browser: TcpStream) -> anyhow:
     Ok(())
 }
 
-async fn offer_link(client: &Client, scheme: &str, host: &str, no_open: bool) -> anyhow::Result<()> {
+async fn offer_link(client: &Client, scheme: &str, host: &str) -> anyhow::Result<String> {
     let Credential { token } =
         client.post_json("/skep/v1/dashboard/links", &LinkRequest { host: host.to_owned() }).await?;
     let link = format!("{scheme}://{host}/login#{}", escape(&token));
     print_prose(&format!("This link opens the dashboard. It works once, within five minutes:\n\n    {link}\n"))?;
-    if let Some(program) = browser().filter(|_| !no_open) {
-        // If this fails, the user still has the link.
-        drop(
-            tokio::process::Command::new(program)
-                .arg(link)
-                .stdin(Stdio::null())
-                .stdout(Stdio::null())
-                .stderr(Stdio::null())
-                .spawn(),
-        );
-    }
-    Ok(())
-}
-
-/// Returns the program that opens links, unless there is no screen, or the browser would run as root.
-fn browser() -> Option<String> {
-    let default = || match from_environment(&["DISPLAY", "WAYLAND_DISPLAY"]) {
-        _ if cfg!(target_os = "macos") => Some("open".to_owned()),
-        screen => screen.map(|_| "xdg-open".to_owned()),
-    };
-    from_environment(&["BROWSER"]).or_else(default).filter(|_| from_environment(&["SUDO_USER"]).is_none())
+    Ok(link)
 }
