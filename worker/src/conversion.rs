@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use skep_engine::{
     CgroupLimits, ContainerConfig, ContainerMount, HealthCheck, HostDevice, InMemoryFile, MountSource, NetworkMode,
-    OWN_ADDRESS, PublishedPort, ResourceLimits, SharedMemoryMode, TaskNetwork, is_docker_socket,
+    OWN_ADDRESS, PublishedPort, ResourceLimits, SharedMemoryMode, TaskNetwork, is_path_of_docker,
 };
 use skep_images::store::ImageConfig;
 use skep_log_archive::{Destination, LogKind, LogName, Source};
@@ -274,8 +274,8 @@ pub(crate) fn ensure_bind_source(mount: &Mount) -> Result<(), String> {
     if mount.kind != MountKind::Bind || !is_requested {
         return Ok(());
     }
-    // The engine replaces a missing socket of Docker with its own.
-    if Path::new(&mount.source).exists() || is_docker_socket(&mount.source) {
+    // The engine replaces a missing socket or log directory of Docker with its own.
+    if Path::new(&mount.source).exists() || is_path_of_docker(&mount.source) {
         return Ok(());
     }
     std::fs::create_dir_all(&mount.source)

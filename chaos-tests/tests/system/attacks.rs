@@ -386,7 +386,13 @@ const SOCKETS: &str = r#"
 #include <sys/socket.h>
 #include <sys/syscall.h>
 #include <unistd.h>
-int main(void) {
+#include <errno.h>
+int main(int count, char **arguments) {
+    if (count > 1) {
+        int obsolete[] = {3, 5, 37};
+        for (int i = 0; i < 3; i++) printf("%d\n", socket(obsolete[i], SOCK_DGRAM, 0) < 0 ? errno : 0);
+        return 0;
+    }
     int families[] = {38, 40};
     for (int i = 0; i < 2; i++) {
         printf("%d\n", socket(families[i], SOCK_SEQPACKET, 0) >= 0);
@@ -476,6 +482,11 @@ fn check_af_alg_and_vsock_are_denied(fixture: &SecurityFixture) {
     // call.
     let output = host.run(&["run", "--rm", "hostile", "sockets"]).stdout;
     assert!(!output.is_empty() && output.lines().all(|line| line == "0"), "{output}");
+    // A kernel without these families gives another error.
+    assert_eq!(
+        host.ok(&["run", "--rm", "hostile", "sockets", "obsolete"]),
+        format!("{}\n", nix::libc::EPERM).repeat(3)
+    );
 }
 
 /// CVE-2022-0492 and CVE-2022-24769: containers escape through `release_agent`, or start with

@@ -63,3 +63,21 @@ fn run_script(cluster: &TestCluster, name: &str) {
     let ran = host.exec("/usr/bin/python3", &arguments.iter().map(String::as_str).collect::<Vec<_>>());
     assert!(ran.success, "{}\n{}", ran.stdout, ran.stderr);
 }
+
+#[test]
+fn browser_gets_the_link_and_other_accounts_do_not() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    let shell = crate::sick_nodes::terminal(cluster.host(1));
+    shell.write(
+        "browser",
+        "#!/bin/sh
+        echo \"argument: $1\" >partial
+        echo \"stranger: $(setpriv --reuid 65534 curl -sim 5 $1)\" >>partial
+        curl -sim 5 $1 >>partial; mv partial seen; kill $PPID",
+    );
+    shell.ok("chmod +x browser; BROWSER=./browser SUDO_USER= skep dashboard || true");
+    let seen = shell.ok("cat seen");
+    let (before, answer) = seen.split_once("stranger: \n").unwrap_or_else(|| panic!("{seen}"));
+    assert!(!before.contains("login") && answer.contains("/login#"), "{seen}");
+}

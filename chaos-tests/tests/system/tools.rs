@@ -188,3 +188,35 @@ fn dokploy_can_be_installed_and_updates_its_services() {
     let container = &get(host, "/services/dokploy")["Spec"]["TaskTemplate"]["ContainerSpec"];
     assert_eq!(container["Healthcheck"]["Test"], check["Test"]);
 }
+
+#[test]
+fn monitoring_tools_find_a_docker_with_its_files() {
+    require_root!();
+    let cluster = TestCluster::with_busybox();
+    let host = cluster.host(1);
+    let shell = crate::sick_nodes::terminal(host);
+    let version = get(host, "/v1.57/version");
+    assert_eq!((&version["Version"], &get(host, "/info")["ServerVersion"]), (&json!("29.10.0"), &json!("29.10.0")));
+    assert_eq!(version["Components"][1]["Name"], "Skep");
+    shell.prints(
+        "skep version | tail -n 2",
+        &format!("Version: {}", version["Components"][1]["Version"].as_str().unwrap()),
+    );
+
+    // cAdvisor finds the writable layer in this way.
+    let id = shell.ok("skep run -d --init --name app busybox sh -c 'echo hello | tee /written; sleep 999'");
+    let id = id.trim();
+    let info = get(host, "/info");
+    let [root, driver] = ["DockerRootDir", "Driver"].map(|key| info[key].as_str().unwrap().to_owned());
+    let mount_id = shell.ok(&format!("cat {root}/image/{driver}/layerdb/mounts/{id}/mount-id"));
+    shell.awaits(&format!("cat $(realpath -ms {root}/{driver}/{mount_id}/diff)/written"), "hello");
+
+    let read_logs =
+        format!("skep run --rm -v /var/lib/docker/containers:/logs:ro busybox cat /logs/{id}/{id}-json.log");
+    shell.awaits(&read_logs, r#""log":"hello\n""#);
+
+    shell.ok("skep restart app; skep stop app");
+    let events =
+        shell.ok("skep events --since 0 --until $(($(date +%s) + 1)) --filter event=die --filter container=app");
+    assert_eq!(Vec::from_iter(events.lines().map(|line| line.contains("restarting=true"))), [true, false], "{events}");
+}

@@ -105,7 +105,9 @@ pub(crate) async fn version(client: &Client, format: FormatArg) -> anyhow::Resul
     }
     print_line(&format!("Client:\n Version: {version}"))?;
     let server: VersionInfo = client.get("/version").await?;
-    print_line(&format!("\nServer:\n Version: {}\n API version: {}", server.version, server.api_version))
+    let own = server.components.iter().find(|component| component.name == "Skep");
+    let own = own.map_or(&server.version, |component| &component.version);
+    print_line(&format!("\nServer:\n Version: {own}\n API version: {} (Docker {})", server.api_version, server.version))
 }
 
 #[cfg(test)]

@@ -51,7 +51,7 @@ pub use execs::{Exec, ExecSpec, ExecState, Execs};
 pub use files::{ArchiveProcess, CommitOptions, ExtractOptions, FileChange, Files, PathStat};
 pub use freezer::{FreezeError, Freezer, WriteHold};
 pub use images::{BuildCache, ImageHistoryEntry, Images, LoadedImages};
-pub use launch::is_docker_socket;
+pub use launch::is_path_of_docker;
 pub use layers::{ImageFiles, MountedLayers};
 pub use links::parse_link;
 pub use network_spec::LocalNetworkSpec;
@@ -232,6 +232,11 @@ impl Engine {
     #[must_use]
     pub fn data_dir(&self) -> &Path {
         &self.config.data_dir
+    }
+
+    /// Gives a container this daemon's socket and logs in place of Docker's, even if the host has a Docker.
+    pub fn replace_paths_of_docker(&self, config: &mut crate::ContainerConfig) {
+        launch::replace_paths_of_docker(&self.config, config);
     }
 
     /// Returns the names of the host's CDI devices, sorted. Reads their files.

@@ -47,7 +47,7 @@ pub use engine::{
     ContainerDetails, Containers, CopyInventory, Engine, EngineConfig, EngineError, EngineEvent, Events, Excess, Exec,
     ExecSpec, ExecState, Execs, ExtractOptions, FileChange, Files, FreezeError, Freezer, HealthCheckResult, ImageFiles,
     ImageHistoryEntry, Images, InputWriter, LoadedImages, LocalNetworkSpec, MountedLayers, NetworkRef, Networks,
-    OutputReader, PathStat, RemoveOptions, VolumeCopies, Volumes, WriteHold, is_docker_socket, parse_link,
+    OutputReader, PathStat, RemoveOptions, VolumeCopies, Volumes, WriteHold, is_path_of_docker, parse_link,
 };
 pub use skep_local_net::{
     AddressPool, BridgeConfig, ClusterPorts, ConnectParams, DEFAULT_NETWORK, Endpoint, EndpointSpec, HOST_BINDING,

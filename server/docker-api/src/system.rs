@@ -20,7 +20,7 @@ use skep_host_net::nftables::Family;
 use skep_http::filters::Filters;
 use skep_http::query::Query;
 use skep_http::state::{DaemonState, ReloadableSettings};
-use skep_http::{API_VERSION, ApiError, State};
+use skep_http::{API_VERSION, ApiError, DOCKER_VERSION, State};
 use skep_log_drivers::config::LogDriver;
 use skep_membership::Inactive;
 use skep_model::{NodeRole, Timestamp, VERSION};
@@ -58,15 +58,16 @@ pub async fn version() -> Json<VersionInfo> {
         ("Arch", skep_images::architecture().to_owned()),
         ("KernelVersion", kernel_version()),
     ];
-    let component = Component {
+    let own = Component { name: "Skep".into(), version: VERSION.into(), details: BTreeMap::new() };
+    let engine = Component {
         name: "Engine".into(),
-        version: VERSION.into(),
+        version: DOCKER_VERSION.into(),
         details: details.map(|(name, value)| (name.to_owned(), value)).into(),
     };
     Json(VersionInfo {
         platform: PlatformName { name: "Skep".into() },
-        components: vec![component],
-        version: VERSION.into(),
+        components: vec![engine, own],
+        version: DOCKER_VERSION.into(),
         api_version: API_VERSION.into(),
         min_api_version: MIN_API_VERSION.into(),
         os: "linux".into(),
@@ -145,7 +146,7 @@ pub(super) async fn info(state: State) -> Json<Info> {
 fn host_info() -> Info {
     let names = |names: &[&str]| names.iter().map(|&name| name.to_owned()).collect();
     Info {
-        server_version: VERSION.into(),
+        server_version: DOCKER_VERSION.into(),
         plugins: Plugins {
             volume: names(&VOLUME_DRIVERS),
             network: names(&NETWORK_DRIVERS),

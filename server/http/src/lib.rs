@@ -40,10 +40,12 @@ pub use crate::state::links::Session;
 pub use crate::state::{BrowserConnection, NodeLoads};
 
 /// The newest supported API version. Newer clients downgrade to it.
-pub const API_VERSION: &str = "1.56";
+pub const API_VERSION: &str = "1.57";
+/// The version of Docker that has introduced [`API_VERSION`]. Tools decide by it which features they use.
+pub const DOCKER_VERSION: &str = "29.10.0";
 /// The range of supported minor versions in a request's path.
 pub const MINOR_MIN: u32 = 24;
-pub const MINOR_MAX: u32 = 56;
+pub const MINOR_MAX: u32 = 57;
 
 /// The maximum size of a request body. A config of 1 MB in base64 must fit.
 const BODY_LEN_MAX: usize = 16 << 20;

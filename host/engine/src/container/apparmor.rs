@@ -30,12 +30,30 @@ profile skep-default flags=(attach_disconnected,mediate_deleted) {
   umount,
   deny mount,
 
+  # Obsolete and dangerous families of sockets. Seccomp blocks them too, unless a container has another profile.
+  deny network alg,
+  deny network appletalk,
+  deny network atmsvc,
+  deny network ax25,
+  deny network caif,
+  deny network econet,
+  deny network ipx,
+  deny network irda,
+  deny network isdn,
+  deny network netrom,
+  deny network rose,
+  deny network vsock,
+  deny network wanpipe,
+
   signal (receive) peer=$daemon,
   signal (receive) peer=unconfined,
   signal (receive) peer=runc,
   signal (receive) peer=crun,
   signal (send,receive) peer=skep-default,
   ptrace (trace,read,tracedby,readby) peer=skep-default,
+  # Some kernels stack a second label on the processes of a container.
+  signal (send,receive) peer=skep-default//&*,
+  ptrace (trace,read,tracedby,readby) peer=skep-default//&*,
 
   # Deny writing to /proc, except for processes and the sysctls of shared memory.
   deny /proc/[^1-9]* wkl,

@@ -38,6 +38,8 @@ const ENOSYS: i32 = 38;
 const CLONE_NAMESPACES: u64 = 0x7E02_0000;
 const AF_ALG: u64 = 38;
 const AF_VSOCK: u64 = 40;
+/// AX.25, IPX, AppleTalk, NET/ROM, ROSE, DECnet, Econet, ATM SVC, IrDA, WANPIPE, ISDN and CAIF.
+const OBSOLETE_FAMILIES: [u64; 12] = [3, 4, 5, 6, 11, 12, 19, 20, 23, 25, 34, 37];
 /// The last address family of Linux 6.
 const AF_MCTP: u64 = 45;
 /// The allowed arguments of personality(2): PER_LINUX and PER_LINUX32, each with and without
@@ -47,7 +49,6 @@ const PERSONALITIES: [u64; 5] = [0, 8, 0x2_0000, 0x2_0008, 0xFFFF_FFFF];
 /// A condition for the first argument of a system call.
 #[derive(Clone, Copy, Debug)]
 enum ArgumentCondition {
-    Below(u64),
     Is(u64),
     /// The argument must have none of the bits in this mask set.
     Without(u64),
@@ -57,7 +58,6 @@ impl ArgumentCondition {
     fn to_oci(self) -> LinuxSeccompArg {
         let first = LinuxSeccompArgBuilder::default().index(0_usize);
         let compared = match self {
-            Self::Below(limit) => first.op(LinuxSeccompOperator::ScmpCmpLt).value(limit),
             Self::Is(number) => first.op(LinuxSeccompOperator::ScmpCmpEq).value(number),
             Self::Without(bits) => first.op(LinuxSeccompOperator::ScmpCmpMaskedEq).value(bits).value_two(0_u64),
         };
@@ -108,10 +108,10 @@ impl SeccompProfile {
         let mut allow = |call: &'static str, first: ArgumentCondition| {
             rules.push(SyscallRule { calls: [call].into(), errno: None, first: Some(first) });
         };
-        // Allow all socket address families except AF_ALG and AF_VSOCK. "Above 40" would not do: the filter compares
-        // 64 bits, but the kernel only uses the lower 32.
-        allow("socket", ArgumentCondition::Below(AF_ALG));
-        for family in (AF_ALG + 1..=AF_MCTP).filter(|&family| family != AF_VSOCK) {
+        // Allow the other families one by one. A range would not do: the filter compares 64 bits, but the kernel only uses
+        // the lower 32.
+        let is_blocked = |family: &u64| [AF_ALG, AF_VSOCK].contains(family) || OBSOLETE_FAMILIES.contains(family);
+        for family in (0..=AF_MCTP).filter(|family| !is_blocked(family)) {
             allow("socket", ArgumentCondition::Is(family));
         }
         for personality in PERSONALITIES {
@@ -148,7 +148,6 @@ impl SeccompProfile {
         for rule in &self.0 {
             let action = rule.errno.map_or(ScmpAction::Allow, ScmpAction::Errno);
             let compare = rule.first.map(|first| match first {
-                ArgumentCondition::Below(limit) => ScmpArgCompare::new(0, ScmpCompareOp::Less, limit),
                 ArgumentCondition::Is(number) => ScmpArgCompare::new(0, ScmpCompareOp::Equal, number),
                 ArgumentCondition::Without(bits) => ScmpArgCompare::new(0, ScmpCompareOp::MaskedEqual(bits), 0),
             });

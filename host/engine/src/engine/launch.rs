@@ -2,6 +2,7 @@
 //! shim. Releases these resources again after the container has exited.
 
 mod api_socket;
+mod mount_id;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,7 +12,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-pub use api_socket::is_docker_socket;
+pub use api_socket::is_path_of_docker;
+pub(super) use api_socket::replace_paths_of_docker;
 use skep_host_files::disk;
 use skep_local_net::Endpoint;
 use skep_log_drivers::file;
@@ -82,6 +84,7 @@ impl Launcher {
         let config = with_links(&self.table, container.config())?;
         container.dirs.create_run_dirs()?;
         self.mounter.ensure_id_map_mounts(container)?;
+        self.write_mount_id(container);
         let NetworkSetup { address, forward_address, ports, endpoints } =
             self.networks.set_up(container, &config).await?;
         self.networks.restrict_egress(&container.id, &config).await?;
@@ -124,7 +127,7 @@ impl Launcher {
             let mut config = ContainerConfig::clone(&config);
             self.config.defaults.apply_at_start(&mut config);
             self.expose_cluster_volumes(&container.dirs, &mut config)?;
-            self.replace_docker_socket(&mut config);
+            self.stand_in_for_docker(&mut config);
             let addresses = endpoints.first().map_or_else(|| vec![address.into()], Endpoint::addresses);
             move || prepare(&container, &config, &layers, &addresses, external)
         };

@@ -7,7 +7,7 @@ use std::path::Path;
 use serde::Deserialize;
 use skep_api_types::Empty;
 use skep_api_types::container::HostConfig;
-use skep_engine::{ContainerMount, Engine, MountSource, is_docker_socket};
+use skep_engine::{ContainerMount, Engine, MountSource, is_path_of_docker};
 use skep_http::ApiError;
 use skep_model::container::{Mount, MountKind};
 use skep_worker::container_mount;
@@ -64,7 +64,7 @@ pub(super) fn mounts(host: &HostConfig, volumes: &BTreeMap<String, Empty>) -> Re
     for mount in mounts {
         check_fields(mount)?;
         mount.check_volume_driver().map_err(ApiError::bad_request)?;
-        let is_missing = !Path::new(&mount.source).exists() && !is_docker_socket(&mount.source);
+        let is_missing = !Path::new(&mount.source).exists() && !is_path_of_docker(&mount.source);
         if mount.kind == MountKind::Bind && is_missing {
             let creates_source = mount.bind_options.as_ref().is_some_and(|options| options.create_mountpoint);
             if !creates_source || std::fs::create_dir_all(&mount.source).is_err() {
@@ -280,9 +280,9 @@ fn bind(text: &str) -> Result<ContainerMount, ApiError> {
     }
     let has = |wanted: &str| options.split(',').any(|option| option == wanted);
     let source = if source.starts_with('/') {
-        // Like dockerd, create a missing source directory for mounts in `Binds`. Docker's socket is
-        // an exception: if it is missing, the engine mounts its own API socket.
-        if !is_docker_socket(source) {
+        // Like dockerd, create a missing source directory for mounts in `Binds`. Docker's socket and logs
+        // are an exception: if they are missing, the engine mounts its own.
+        if !is_path_of_docker(source) {
             std::fs::create_dir_all(source)
                 .or_else(|error| if Path::new(source).exists() { Ok(()) } else { Err(error) })
                 .map_err(|error| ApiError::bad_request(format!("bind source {source}: {error}")))?;

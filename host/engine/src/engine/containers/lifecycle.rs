@@ -191,7 +191,10 @@ impl Containers {
         if is_out_of_memory {
             self.events.emit_for_container(container, "oom", &[]);
         }
-        let attributes = [("exitCode", code.to_string()), ("execDuration", ran.as_secs().to_string())];
+        let mut attributes = vec![("exitCode", code.to_string()), ("execDuration", ran.as_secs().to_string())];
+        if matches!(action, LifecycleAction::StartAfter(_)) || container.restarts.try_write().is_err() {
+            attributes.push(("restarting", "true".to_owned()));
+        }
         self.events.emit_for_container(container, "die", &attributes);
         container.try_save_state();
         self.perform_action(action, container).await;
@@ -622,6 +625,7 @@ impl Containers {
                 let alive = start_ticks(running.shim_pid) == Some(running.shim_start_ticks);
                 if alive {
                     self.launcher.renew_api_sockets(&container, running.pid);
+                    self.launcher.write_mount_id(&container);
                     // The previous daemon may have been killed together with its helper during a freeze.
                     if !running.paused
                         && let Err(error) = running.cgroup.freezer().thaw()

@@ -1,4 +1,4 @@
-//! Bind mounts of the daemon's API socket, which tools such as Traefik and Portainer need.
+//! Bind mounts of the daemon's API socket and of its logs, which tools such as Traefik and Promtail need.
 
 use std::fs::{self, File};
 use std::io;
@@ -14,34 +14,53 @@ use skep_model::with_causes;
 
 use super::Launcher;
 use crate::container::config::{ContainerConfig, ContainerMount, MountSource};
+use crate::engine::config::EngineConfig;
 use crate::engine::container::Container;
 
 /// The paths at which Docker's clients expect the daemon's socket.
 const DOCKER_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 
-/// Returns whether `path` is the usual path of Docker's socket. If no socket exists there,
-/// containers that mount it get the socket of this daemon.
-#[must_use]
-pub fn is_docker_socket(path: &str) -> bool {
+/// The directory in which log collectors expect the logs of containers.
+const DOCKER_CONTAINERS: &str = "/var/lib/docker/containers";
+
+fn is_docker_socket(path: &str) -> bool {
     DOCKER_SOCKETS.iter().any(|socket| Path::new(socket) == Path::new(path))
 }
 
-impl Launcher {
-    /// Redirects bind mounts of Docker's socket to this daemon's API socket. Leaves a mount
-    /// unchanged if Docker's socket really exists.
-    pub(super) fn replace_docker_socket(&self, config: &mut ContainerConfig) {
-        let Some(own) = self.config.api_sockets.first() else { return };
-        for mount in &mut config.mounts {
-            if let MountSource::Bind { path, .. } = &mut mount.source
-                && is_docker_socket(path)
-                && !is_socket(Path::new(path))
-            {
-                // An earlier bind mount may have created an empty directory in place of the missing
-                // socket. Remove that directory.
-                let _ = fs::remove_dir(&*path);
-                *path = own.display().to_string();
-            }
+/// Returns whether `path` is Docker's socket, or in the directory of its containers. On a host without Docker, containers
+/// that mount it get this daemon's.
+#[must_use]
+pub fn is_path_of_docker(path: &str) -> bool {
+    is_docker_socket(path) || Path::new(path).starts_with(DOCKER_CONTAINERS)
+}
+
+/// Redirects the bind mounts of Docker's socket and of its containers' directory to those of this daemon.
+pub(in crate::engine) fn replace_paths_of_docker(engine: &EngineConfig, config: &mut ContainerConfig) {
+    for mount in &mut config.mounts {
+        let MountSource::Bind { path, .. } = &mut mount.source else { continue };
+        let own = match Path::new(path).strip_prefix(DOCKER_CONTAINERS) {
+            Ok(rest) => Some(engine.data_dir.join("containers").join(rest)),
+            Err(_) => engine.api_sockets.first().filter(|_| is_docker_socket(path)).cloned(),
+        };
+        if let Some(own) = own {
+            *path = own.display().to_string();
         }
+    }
+}
+
+impl Launcher {
+    /// Calls [`replace_paths_of_docker`], unless the host has a Docker.
+    pub(super) fn stand_in_for_docker(&self, config: &mut ContainerConfig) {
+        let uses_docker =
+            |mount: &ContainerMount| matches!(&mount.source, MountSource::Bind { path, .. } if is_path_of_docker(path));
+        let is_of_docker =
+            |path: &Path| is_socket(path) && !self.config.api_sockets.iter().any(|own| is_same_file(own, path));
+        if !config.mounts.iter().any(uses_docker) || DOCKER_SOCKETS.map(Path::new).into_iter().any(is_of_docker) {
+            return;
+        }
+        // An earlier bind mount may have created an empty directory in place of the missing socket.
+        DOCKER_SOCKETS.iter().for_each(|path| drop(fs::remove_dir(path)));
+        replace_paths_of_docker(&self.config, config);
     }
 
     /// Mounts this daemon's API sockets in a container that kept running during a restart of the
@@ -49,7 +68,7 @@ impl Launcher {
     /// connections.
     pub(in crate::engine) fn renew_api_sockets(&self, container: &Container, pid: i32) {
         let mut config = ContainerConfig::clone(&container.config());
-        self.replace_docker_socket(&mut config);
+        self.stand_in_for_docker(&mut config);
         let id = container.id.clone();
         for mount in config.mounts {
             let MountSource::Bind { path, .. } = &mount.source else { continue };
