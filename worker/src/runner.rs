@@ -410,6 +410,9 @@ impl TaskRunner {
 
         let mut config = container_config(&self.task, &self.template_node(), payloads, &volumes, image, log)?;
         crate::node_settings::resolve(&self.engine, &self.task, &mut config).await?;
+        if self.task.is_adopted {
+            self.engine.replace_paths_of_docker(&mut config);
+        }
         config.log_archive = log_destination(&self.task, &config, self.engine.log_archive_dir());
         if let Some(id) = network_provider {
             config.network = NetworkMode::Container(id);

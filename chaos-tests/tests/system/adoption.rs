@@ -11,14 +11,14 @@ use nix::sys::signal::Signal;
 use skep_chaos_tests::{Dockerd, Example, Host, LIMIT, TestCluster, program, require_root, wait_until};
 
 /// Writes a file in the host's directory.
-fn write(host: &Host, path: &str, text: &str) {
+pub(crate) fn write(host: &Host, path: &str, text: &str) {
     let path = host.dir().join(path);
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     fs::write(path, text).unwrap();
 }
 
 #[track_caller]
-fn assert_has(text: &str, parts: &[&str]) {
+pub(crate) fn assert_has(text: &str, parts: &[&str]) {
     let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
     for part in parts {
         assert!(words.contains(part), "{part:?} is missing in:\n{text}");
@@ -94,7 +94,7 @@ fn shop_moves_in_under_load_goes_back_and_moves_in_again() {
 
     let guide = include_str!("../../../docs/guide/move-from-docker.md");
     let blocks: Vec<&str> = guide.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
-    let [init, list, plan, adopt, undo] = blocks[..] else { panic!("the guide has other commands: {blocks:?}") };
+    let [init, list, plan, adopt, _all, undo] = blocks[..] else { panic!("the guide has other commands: {blocks:?}") };
     in_shop(init);
     assert_has(&in_shop(list), &["shop Compose project n1 5 of 6 running 6 services, 2 volumes"]);
     assert_has(&in_shop(plan), &["shop/compose.yaml.", "volume shop_db on n1"]);
@@ -212,7 +212,7 @@ configs: {{conf: {{file: conf}}}}
 }
 
 #[test]
-fn swarm_moves_one_stack_at_a_time_and_docker_is_uninstalled() {
+fn swarm_moves_and_docker_is_uninstalled() {
     require_root!();
     let cluster = TestCluster::new(3);
     let Some(dockers) = cluster.hosts().map(Dockerd::install).collect::<Option<Vec<_>>>() else { return };
@@ -247,8 +247,8 @@ fn swarm_moves_one_stack_at_a_time_and_docker_is_uninstalled() {
     assert_has(&manager.shell("skep init"), &["so Skep uses 2477/tcp, 8046/udp"]);
     assert_has(&manager.fails("skep adopt --yes shop"), &["has a task on n2", "skep node add"]);
     let token = host.ok(&["swarm", "join-token", "-q", "manager"]);
-    for other in cluster.hosts().skip(1) {
-        assert_has(&other.ok(&["join", token.trim(), "10.77.0.1:2477"]), &["so Skep uses 2477/tcp"]);
+    for (other, address) in cluster.hosts().skip(1).zip(["10.77.0.1:2477", "10.77.0.1"]) {
+        assert_has(&other.ok(&["join", token.trim(), address]), &["so Skep uses 2477/tcp"]);
     }
     wait_until("all nodes are ready", LIMIT, || {
         let nodes = host.ok(&["node", "ls"]);
@@ -262,9 +262,22 @@ fn swarm_moves_one_stack_at_a_time_and_docker_is_uninstalled() {
     assert_has(&manager.shell("docker service ls"), &["blog_web replicated 1/1", "shop_web replicated 0/0"]);
     manager.shell("skep adopt --undo --yes -p shop");
     check(sites[0]);
-    manager.shell("skep adopt --yes shop; skep adopt --yes blog");
+    assert!(!manager.shell("docker service inspect shop_web shop_agent").contains("moved-to-skep"));
+    assert_has(&manager.shell("skep adopt --yes --all"), &["Skep runs blog, shop now"]);
     assert_has(&manager.shell("cd blog; skep up"), &["No changes"]);
     sites.into_iter().for_each(check);
+
+    // A script that scales an old service up starts nothing. A deployment to Docker does, and that is a problem.
+    manager.shell("docker service scale --detach shop_web=1");
+    wait_until("Docker finds no node", LIMIT, || {
+        let tasks = manager.shell("docker service ps --no-trunc shop_web");
+        (tasks.contains("no suitable node"), tasks)
+    });
+    manager.shell("docker service update --detach --constraint-rm node.id==moved-to-skep shop_agent");
+    let why = || manager.run("skep why").stdout;
+    wait_until("the old copy is a problem", LIMIT, || (why().contains("Docker runs shop_agent again"), why()));
+    manager.shell("docker service update --detach --constraint-add node.id==moved-to-skep shop_agent");
+    wait_until("the problem has ended", LIMIT, || (!why().contains("Docker runs"), why()));
 
     // Docker writes its firewall rules after Skep this time.
     dockers[1].stop(Signal::SIGTERM);
@@ -309,7 +322,7 @@ fn routes_replace_traefik_with_its_passwords_and_certificates() {
     run("forwardauth.address=http://sso");
     assert_has(
         &docker.fails("skep adopt --routes --yes shop"),
-        &["middleware guard: forwardauth.address has no equivalent"],
+        &["middleware guard: its address is not that of an adopted service"],
     );
     run("basicauth.users=ann:$(openssl passwd -apr1 hush)");
     assert_has(

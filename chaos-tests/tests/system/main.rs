@@ -55,6 +55,7 @@ mod internal_networks;
 mod ipv6;
 mod isolation;
 mod jobs;
+mod leave_swarm;
 mod life_cycles;
 mod linearizability;
 mod log_archive;

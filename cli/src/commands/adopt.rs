@@ -5,14 +5,15 @@ mod files;
 mod list;
 mod report;
 mod routes;
+mod selection;
 mod watch;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
-use skep_adoption::{Fleet, Member, Plan, Workload};
-use skep_api_types::adoption::{AdoptRequest, AdoptionPlan};
+use skep_adoption::{Plan, Workload};
+use skep_api_types::adoption::{AdoptRequest, AdoptionPlan, OtherApplication};
 use skep_api_types::application::RolloutOptions;
 use skep_api_types::payload::PayloadSpec;
 use skep_compose::project::ComposeProject;
@@ -23,9 +24,10 @@ use skep_model::NodeId;
 use self::docker::Survey;
 use self::files::Files;
 use self::routes::Routes;
+use self::selection::Selected;
 use super::deployment::{self, Action, Options, Style};
 use super::init::ensure_cluster;
-use super::selection::{ComposeProjectArgs, check_name};
+use super::selection::ComposeProjectArgs;
 use crate::client::Client;
 use crate::confirmation::confirm;
 use crate::converge::release;
@@ -34,13 +36,17 @@ use crate::watcher::DetachArg;
 
 #[derive(clap::Args)]
 pub(crate) struct AdoptArgs {
-    /// Compose project, stack, service or container of Docker. Several become one application [default: list them]
+    /// Compose projects, stacks, services or containers of Docker, which move in one switch [default: list them]
     #[arg(value_name = "NAME[@NODE]")]
     names: Vec<String>,
-    /// Let Docker run the application of -p again, on the data that it had. Also cancels a move
-    #[arg(long, conflicts_with_all = ["file", "format", "routes", "output", "names"])]
+    /// Move everything that Docker runs
+    #[arg(long, conflicts_with_all = ["names", "project_name", "file", "output"])]
+    all: bool,
+    /// Let Docker run the application of -p again, with all that moved together with it, on its old data. Also cancels a
+    /// move
+    #[arg(long, conflicts_with_all = ["file", "format", "routes", "output", "names", "all"])]
     undo: bool,
-    /// Name of the application in Skep [default: the name in Docker]
+    /// Make one application with this name [default: one for each name]
     #[arg(short, long, value_name = "NAME")]
     project_name: Option<String>,
     /// Deploy this Compose file, even if it differs from what runs (repeatable) [default: the project's files, if they
@@ -55,7 +61,7 @@ pub(crate) struct AdoptArgs {
     /// Replace Traefik: turn its labels into routes, and take over its certificates
     #[arg(long)]
     routes: bool,
-    /// Give the application back to Docker if no task becomes ready for this long [default: 5m]
+    /// Give the applications back to Docker if no task becomes ready for this long [default: 5m]
     #[arg(long, value_name = "TIME")]
     timeout: Option<String>,
     /// Only show the plan. With --output, also write that file
@@ -75,72 +81,133 @@ pub(crate) async fn run(client: &Client, args: AdoptArgs) -> anyhow::Result<()> 
         let name = args.project_name.as_ref().context("name the application with -p NAME")?;
         return watch::undo(client, name, args.yes, args.dry_run, args.wait).await;
     }
-    let Some(first) = args.names.first() else { return list::print(client, &args.format).await };
+    if args.names.is_empty() && !args.all {
+        return list::print(client, &args.format).await;
+    }
     ensure!(args.format.is_for_people() || args.dry_run, "--format needs --dry-run, or no name");
-    let name = match (&args.project_name, &args.names[..]) {
-        (Some(name), _) => name.clone(),
-        (None, [only]) => only.split('@').next().unwrap_or(only).to_owned(),
-        (None, _) => bail!("several things become one application: name it with --project-name"),
-    };
-    check_name(&name).context("choose a name with --project-name")?;
+    let names = selection::application_names(&args)?;
     ensure_cluster(client).await?;
-    if watch::resume(client, &name, args.wait).await? {
+    if watch::resume(client, &names, args.wait).await? {
         return Ok(());
     }
 
     let survey = Survey::take(client).await?;
-    let mut workloads = Vec::new();
-    for text in &args.names {
-        match survey.fleet.find(text)? {
-            Some(workload) => workloads.push(workload),
-            // After `docker compose down`, only the files and the volumes are left.
-            None if args.names.len() == 1 && files::describes(&args, first) => {}
-            None => bail!("Docker has nothing with the name {text}: 'skep adopt' lists what it has{}", survey.gaps()),
+    let everything = survey.fleet.workloads();
+    let applications = selection::select(client, &args, &survey, &everything).await?;
+    adopt(client, &args, &survey, &applications, &everything).await
+}
+
+/// One application of an adoption.
+struct Part<'a> {
+    plan: Plan<'a>,
+    files: Files,
+    request: AdoptRequest,
+}
+
+impl<'a> Part<'a> {
+    /// Chooses the files, and collects everything but the deployment.
+    async fn new(
+        client: &Client,
+        args: &AdoptArgs,
+        survey: &Survey,
+        application: &Selected<'_>,
+        mut plan: Plan<'a>,
+        routes: Routes,
+    ) -> anyhow::Result<Self> {
+        let mut files = Files::choose(args, &plan, application, survey.local)?;
+        let local = survey.local.filter(|_| files.is_local);
+        let mut request = plan.request(&mut files.project, local, &Path::is_dir);
+        add_secrets(client, &mut plan, &files.project, routes, &mut request).await?;
+        for container in plan.failing() {
+            let text = format!(
+                "container {container} is unhealthy or keeps restarting, and the move would fail in the same way"
+            );
+            // The user's own file may have the remedy.
+            if args.file.is_empty() {
+                plan.remarks.block(format!("{text}: fix that, or name a file without its health check with --file"));
+            } else {
+                plan.remarks.warn(format!("{text}, unless the file changes that"));
+            }
         }
+        Ok(Self { plan, files, request })
     }
-    watch::require_not_adopted(client, &name, &workloads).await?;
-    adopt(client, &args, &name, &survey, &workloads).await
+}
+
+/// Returns the request for all applications.
+fn combine(parts: &[Part<'_>]) -> AdoptRequest {
+    let other =
+        |part: &Part<'_>| OtherApplication { name: part.plan.application.clone(), request: part.request.clone() };
+    AdoptRequest { others: parts[1..].iter().map(other).collect(), ..parts[0].request.clone() }
 }
 
 async fn adopt(
     client: &Client,
     args: &AdoptArgs,
-    name: &str,
     survey: &Survey,
-    workloads: &[Workload<'_>],
+    applications: &[Selected<'_>],
+    everything: &[Workload<'_>],
 ) -> anyhow::Result<()> {
-    let fleet: &Fleet = &survey.fleet;
-    let everything = fleet.workloads();
-    let members: Vec<&Member<'_>> = workloads.iter().flat_map(|workload| &workload.members).collect();
-    let (mut plan, routes) = routes::plan(client, fleet, name, &members, &everything, args.routes).await?;
-    report::require_no_blockers(&plan, survey)?;
-    let mut files = Files::choose(args, &plan, workloads, survey.local)?;
-    let local = survey.local.filter(|_| files.is_local);
-    let mut request = plan.request(&mut files.project, local, &Path::is_dir);
-    add_secrets(client, &mut plan, &files.project, routes, &mut request).await?;
-    for container in plan.failing() {
-        let text =
-            format!("container {container} is unhealthy or keeps restarting, and the move would fail in the same way");
-        // The user's own file may have the remedy.
-        if args.file.is_empty() {
-            plan.remarks.block(format!("{text}: fix that, or name a file without its health check with --file"));
-        } else {
-            plan.remarks.warn(format!("{text}, unless the file changes that"));
-        }
+    let planned = routes::plan(client, &survey.fleet, applications, everything, args.routes).await?;
+    report::require_no_blockers(planned.iter().map(|(plan, _)| plan), survey)?;
+    let mut parts = Vec::new();
+    for (plan, routes) in planned {
+        let application = applications.iter().find(|application| application.name == plan.application);
+        parts.push(Part::new(client, args, survey, application.expect("each plan has one"), plan, routes).await?);
     }
-    report::require_no_blockers(&plan, survey)?;
-    if request.docker.hosts.is_empty() {
-        ensure!(survey.unknown.is_empty(), "cannot find {name} in Docker{}", survey.gaps());
-        bail!("Docker has no container and no volume of {name}: deploy it with 'skep up'");
+    report::require_no_blockers(parts.iter().map(|part| &part.plan), survey)?;
+    let names = parts.iter().map(|part| part.plan.application.as_str()).collect::<Vec<_>>().join(", ");
+    if parts.iter().all(|part| part.request.docker.hosts.is_empty()) {
+        ensure!(survey.unknown.is_empty(), "cannot find {names} in Docker{}", survey.gaps());
+        bail!("Docker has no container and no volume of {names}: deploy it with 'skep up'");
     }
 
     // Try it out.
+    for Part { plan, files, request } in &mut parts {
+        let warnings = add_deployment(client, args, plan, &files.project, Action::Plan, request).await?;
+        warnings.into_iter().for_each(|warning| plan.remarks.warn(warning));
+    }
+    let path = format!("/skep/v1/adoptions/{}", parts[0].plan.application);
+    let effect: AdoptionPlan = client.post_json(&format!("{path}/plan"), &combine(&parts)).await?;
+    if args.format.is_for_people() {
+        for Part { plan, files, request } in &parts {
+            report::print_plan(client, plan, files, request, &effect).await?;
+        }
+        report::print_notes(parts[0].plan.replaced, &effect)?;
+    } else {
+        parts.iter().flat_map(|part| &part.plan.remarks.warnings).for_each(print_warning);
+        args.format.print(&effect)?;
+    }
+    for (service, problem) in &effect.problems {
+        parts[0].plan.remarks.block(format!("{service} could not start: {problem}"));
+    }
+    report::require_no_blockers(parts.iter().map(|part| &part.plan), survey)?;
+    if args.dry_run {
+        // With --output, the user wants to read or edit the file first.
+        return if args.output.is_some() { parts[0].files.write_new() } else { Ok(()) };
+    }
+    let pronoun = if parts.len() == 1 { "it" } else { "them" };
+    confirm(args.yes, &format!("This stops {names} in Docker, and starts {pronoun} in Skep."))?;
+
+    for Part { plan, files, request } in &mut parts {
+        files.write_new()?;
+        for (node, volume) in plan.device_volumes(&files.project) {
+            client.update(&format!("{}/volumes/create", docker::on_node(node)), &volume).await?;
+        }
+        add_deployment(client, args, plan, &files.project, Action::Deploy, request).await?;
+    }
+    let started: skep_api_types::operation::Started = client.post_json(&path, &combine(&parts)).await?;
+    watch::until_adopted(client, &started.id, args.wait).await?;
+    parts.iter().try_for_each(|part| print_line(&part.files.next_step(&part.plan.application)))?;
+    print_line(&format!("To go back to Docker, run 'skep adopt --undo -p {}'.", parts[0].plan.application))
+}
+
+fn deployment_options(args: &AdoptArgs, project: &ComposeProject) -> anyhow::Result<Options> {
     let rollout = RolloutOptions {
-        origin: release::origin(Some(&files.project.dir)),
+        origin: release::origin(Some(&project.dir)),
         timeout: release::timeout(args.timeout.as_deref())?,
         ..RolloutOptions::default()
     };
-    let options = Options {
+    Ok(Options {
         style: Style::Up,
         with_registry_auth: false,
         remove_orphans: false,
@@ -154,47 +221,19 @@ async fn adopt(
         project_id: String::new(),
         rollout,
         query: String::new(),
-    };
-    let path = format!("/skep/v1/adoptions/{name}");
-    let warnings = add_deployment(client, &plan, &files.project, &options, Action::Plan, &mut request).await?;
-    warnings.into_iter().for_each(|warning| plan.remarks.warn(warning));
-    let effect: AdoptionPlan = client.post_json(&format!("{path}/plan"), &request).await?;
-    if args.format.is_for_people() {
-        report::print_plan(client, &mut plan, &files, &request, &effect).await?;
-    } else {
-        plan.remarks.warnings.iter().for_each(print_warning);
-        args.format.print(&effect)?;
-    }
-    effect
-        .problems
-        .iter()
-        .for_each(|(service, problem)| plan.remarks.block(format!("{service} could not start: {problem}")));
-    report::require_no_blockers(&plan, survey)?;
-    if args.dry_run {
-        // With --output, the user wants to read or edit the file first.
-        return if args.output.is_some() { files.write_new() } else { Ok(()) };
-    }
-    confirm(args.yes, &format!("This stops {name} in Docker, and starts it in Skep."))?;
-
-    files.write_new()?;
-    for (node, volume) in plan.device_volumes(&files.project) {
-        client.update(&format!("{}/volumes/create", docker::on_node(node)), &volume).await?;
-    }
-    add_deployment(client, &plan, &files.project, &options, Action::Deploy, &mut request).await?;
-    let started: skep_api_types::operation::Started = client.post_json(&path, &request).await?;
-    watch::until_adopted(client, name, &started.id, args.wait).await?;
-    print_line(&files.next_step(name))
+    })
 }
 
 /// Gives the services the images that they have in Docker, and adds their deployment to `request`. Returns warnings.
 async fn add_deployment(
     client: &Client,
+    args: &AdoptArgs,
     plan: &Plan<'_>,
     project: &ComposeProject,
-    options: &Options,
     action: Action,
     request: &mut AdoptRequest,
 ) -> anyhow::Result<Vec<String>> {
+    let options = &deployment_options(args, project)?;
     let mut project = project.clone();
     let mut imported: BTreeMap<(NodeId, &str, String), String> = BTreeMap::new();
     let mut pinned = BTreeMap::new();

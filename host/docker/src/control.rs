@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use serde::Serialize;
 use serde_json::Value;
-use skep_api_types::container::RestartPolicy;
+use skep_api_types::container::{ContainerSummary, RestartPolicy};
 use skep_api_types::docker::{KEEPER_LABEL, SERVICE_ID_LABEL};
 use skep_model::Timestamp;
 use skep_model::adoption::{DockerContainer, DockerHost, DockerService};
@@ -16,7 +16,7 @@ use skep_model::container::Mount;
 use crate::client::{Docker, DockerError, escape};
 use crate::inventory::may_run;
 
-/// A constraint that no node satisfies. A global service has no replicas that could be set to zero.
+/// A constraint that no node satisfies. It also keeps a service stopped if a cron tool or a script scales it up.
 const STOP_CONSTRAINT: &str = "node.id==moved-to-skep";
 /// The longest time for which containers wait until those that they depend on are healthy.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -205,6 +205,17 @@ impl Docker {
         Ok(running.any(|container| container.labels.get(SERVICE_ID_LABEL).is_some_and(|id| ids.contains(id))))
     }
 
+    /// Returns the ID of the service for each running task of a swarm, and the name of each other running container.
+    pub async fn running(&self) -> Result<BTreeSet<String>, DockerError> {
+        let all: Vec<ContainerSummary> = self.get("/containers/json").await?;
+        let identify = |container: ContainerSummary| {
+            let name =
+                || container.names.iter().map(|name| name.trim_start_matches('/')).find(|name| !name.contains('/'));
+            container.labels.get(SERVICE_ID_LABEL).map(String::as_str).or_else(name).map(str::to_owned)
+        };
+        Ok(all.into_iter().filter_map(identify).collect())
+    }
+
     /// Fails if a running container can write to one of the directories. Returns the time of the last start of each
     /// container that could: if a later call returns the same, nothing has written in between.
     pub async fn require_no_writer(&self, dirs: &[&Path]) -> Result<BTreeMap<String, Timestamp>, DockerError> {
@@ -241,17 +252,17 @@ fn list(value: &mut Value) -> &mut Vec<Value> {
 }
 
 fn is_stopped(spec: &Value, service: &DockerService) -> bool {
-    match service.replicas {
-        Some(_) => spec["Mode"]["Replicated"]["Replicas"] == 0,
-        None => constraints(&mut spec.clone()).contains(&STOP_CONSTRAINT.into()),
-    }
+    let has_no_replicas = service.replicas.is_some() && spec["Mode"]["Replicated"]["Replicas"] == 0;
+    has_no_replicas || constraints(&mut spec.clone()).contains(&STOP_CONSTRAINT.into())
 }
 
 fn stop(spec: &mut Value, service: &DockerService) {
-    match service.replicas {
-        Some(_) => spec["Mode"]["Replicated"]["Replicas"] = 0.into(),
-        None if is_stopped(spec, service) => {}
-        None => constraints(spec).push(STOP_CONSTRAINT.into()),
+    if service.replicas.is_some() {
+        spec["Mode"]["Replicated"]["Replicas"] = 0.into();
+    }
+    let all = constraints(spec);
+    if !all.contains(&STOP_CONSTRAINT.into()) {
+        all.push(STOP_CONSTRAINT.into());
     }
     if let Some(endpoint) = spec.get_mut("EndpointSpec").and_then(Value::as_object_mut) {
         endpoint.remove("Ports");

@@ -12,6 +12,7 @@ use skep_api_types::docker::{
 use skep_api_types::image::ImageConfig;
 use skep_api_types::payload::PayloadSpec;
 use skep_api_types::volume::VolumeList;
+use skep_host_files::mounts::file_system_type;
 use skep_model::owner::NAMESPACE_LABEL;
 use skep_model::port::{PortConfig, Protocol};
 use skep_model::{NodeRole, NodeSpec, SecretId, ServiceMode};
@@ -65,6 +66,16 @@ struct Labelled {
     labels: BTreeMap<String, String>,
 }
 
+/// Returns whether a path is on a file system that several hosts can mount.
+fn is_shared(path: &Path) -> bool {
+    const KINDS: [&str; 9] = ["nfs", "nfs4", "cifs", "smb3", "ceph", "gfs2", "ocfs2", "lustre", "virtiofs"];
+    const PROGRAMS: [&str; 7] = ["glusterfs", "ceph-fuse", "juicefs", "seaweedfs", "sshfs", "s3fs", "rclone"];
+    file_system_type(path).is_some_and(|kind| match kind.strip_prefix("fuse.") {
+        Some(program) => PROGRAMS.contains(&program),
+        None => KINDS.contains(&kind.as_str()),
+    })
+}
+
 impl Docker {
     pub(crate) async fn containers(&self) -> Result<Vec<ContainerSummary>, DockerError> {
         let mut all: Vec<ContainerSummary> = self.get("/containers/json?all=1").await?;
@@ -106,6 +117,9 @@ impl Docker {
             }
             let binds = container.mounts.iter().filter(|it| it.kind == "bind" && Path::new(&it.source).is_dir());
             inventory.directories.extend(binds.map(|mount| mount.source.clone()));
+            let shared =
+                container.mounts.iter().filter(|mount| mount.kind == "bind" && is_shared(Path::new(&mount.source)));
+            inventory.shared_paths.extend(shared.map(|mount| mount.source.clone()));
             inventory.containers.push(container);
         }
         Ok(inventory)

@@ -5,6 +5,7 @@
 //!
 //! `alerts` announces problems, `survival` predicts them, and `history` records what has happened.
 
+mod adoptions;
 mod agreement;
 pub mod alerts;
 mod backups;
@@ -116,15 +117,7 @@ fn current(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Pr
         );
         problems.push(problem.with_remedy(Remedy::run("Check the receiver", format!("skep alert test {name}"))));
     }
-    for adoption in tables.adoptions.iter().filter(|adoption| !adoption.blocker.is_empty()) {
-        let name = &adoption.application;
-        let problem = Problem::new(&adoption.blocker).about(
-            ProblemSubject::Cluster,
-            ProblemKind::Adoption(name.clone()),
-            format!("the move of {name} between Docker and Skep waits"),
-        );
-        problems.push(problem.with_remedy(Remedy::say("Make sure that Skep and Docker run on that node")));
-    }
+    problems.extend(adoptions::find(tables, now));
     problems
 }
 

@@ -15,6 +15,8 @@ use crate::plan::{Plan, PlannedService};
 
 /// The directory into which Compose mounts the files of secrets.
 const SECRETS_DIR: &str = "/run/secrets/";
+/// A constraint that all nodes satisfy.
+const ANY_NODE: &str = "node.platform.os==linux";
 
 /// Returns the content of a file for a plan. `local_dir` is the file's directory, if it is on the host of the containers.
 #[must_use]
@@ -135,9 +137,16 @@ fn add_constraints(plan: &Plan<'_>, service: &PlannedService<'_>, spec: &mut Ser
         || !task.container.extra.limits.block.is_empty()
         || task.networks.iter().any(|it| it.target == "host");
     let has_device = plan.sources().iter().any(|(it, _)| it.service == spec.name && it.kind == SourceKind::Device);
-    let needs_node =
-        has_device || task.container.mounts.iter().any(is_host_file) || service.member.service.is_none() && is_of_host;
+    let has_host_files = task.container.mounts.iter().any(is_host_file);
+    let needs_node = has_device || has_host_files || service.member.service.is_none() && is_of_host;
     if !needs_node || plan.fleet.nodes.len() < 2 || matches!(spec.mode, ServiceMode::Global | ServiceMode::GlobalJob) {
+        return;
+    }
+    if service.member.keeps_placement() && !has_device {
+        // Without any constraint, `skep up` would keep the service on the node on which it is run.
+        if task.placement.constraints.is_empty() {
+            Arc::make_mut(&mut spec.task_template).placement.constraints.push(ANY_NODE.to_owned());
+        }
         return;
     }
     let used: BTreeSet<&str> = service.member.replicas.iter().map(|replica| replica.host.name.as_str()).collect();

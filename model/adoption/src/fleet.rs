@@ -62,6 +62,12 @@ pub struct Replica<'a> {
     pub container: &'a Container,
 }
 
+/// Returns the last part of an image's name, without its tag: `traefik` for `registry:5000/library/traefik:v3`.
+pub(crate) fn image_name(image: &str) -> &str {
+    let name = image.split('@').next().unwrap_or_default().rsplit('/').next().unwrap_or_default();
+    name.split(':').next().unwrap_or_default()
+}
+
 impl Kind {
     #[must_use]
     pub const fn as_str(self) -> &'static str {
@@ -144,6 +150,17 @@ impl<'a> Member<'a> {
             || replica.label(SERVICE_ID_LABEL).is_some_and(|id| ids.contains(&id))
     }
 
+    /// Returns whether this is a service of a swarm that needs nothing of the nodes on which it happens to run. Its bind mounts
+    /// are only read, or are on shared storage.
+    pub(crate) fn keeps_placement(&self) -> bool {
+        let Some((service, _)) = self.service else { return false };
+        let is_shared = |path: &String| {
+            !self.replicas.is_empty()
+                && self.replicas.iter().all(|replica| replica.host.docker.shared_paths.contains(path))
+        };
+        service.spec.task_template.container.mounts.iter().all(|mount| !mount.binds_data() || is_shared(&mount.source))
+    }
+
     /// Returns the labels that Traefik reads.
     pub(crate) fn labels(&self) -> BTreeMap<String, String> {
         let mut labels = self.first().map(|replica| replica.container.config.labels.clone()).unwrap_or_default();
@@ -153,6 +170,18 @@ impl<'a> Member<'a> {
 }
 
 impl<'a> Workload<'a> {
+    /// Returns whether Docker runs a part of the workload, or its swarm could start one.
+    #[must_use]
+    pub fn is_active(&self) -> bool {
+        self.members.iter().any(|member| member.service.is_some() || member.is_running())
+    }
+
+    /// Returns the IDs of its services and containers.
+    #[must_use]
+    pub fn ids(&self) -> Vec<&'a str> {
+        self.members.iter().flat_map(Member::ids).collect()
+    }
+
     /// Returns the hosts with containers, sorted by name.
     #[must_use]
     pub fn hosts(&self) -> Vec<&'a Host> {

@@ -63,7 +63,7 @@ impl<'a> Neighbours<'a> {
         if !names.is_empty() {
             let names = Vec::from_iter(names).join(", ");
             remarks.warn(format!(
-                "it shares network {name} with {names}: they only reach each other again once all have moved"
+                "it shares network {name} with {names}: they cannot reach each other until all have moved"
             ));
         }
     }

@@ -26,6 +26,7 @@ use crate::containers::{self, is_anonymous, open_ports};
 use crate::fleet::{Fleet, Host, Member, Replica};
 use crate::neighbours::Neighbours;
 use crate::swarm::{NodeLabels, SwarmMember};
+use crate::switch::Switch;
 
 /// The longest time between the first and the last container that one command stops.
 const STOP_SPREAD_MAX: Duration = Duration::from_secs(60);
@@ -39,7 +40,10 @@ pub struct Plan<'a> {
     pub replaced: Option<&'a Member<'a>>,
     pub remarks: Remarks,
     pub(crate) fleet: &'a Fleet,
+    /// Everything outside of this application.
     pub(crate) neighbours: Neighbours<'a>,
+    /// The neighbours that stay in Docker.
+    staying: Neighbours<'a>,
     node_labels: NodeLabels,
 }
 
@@ -61,14 +65,9 @@ pub struct SecretSource<'a> {
 }
 
 impl<'a> Plan<'a> {
-    /// `replaced` may be one of `members`.
     #[must_use]
-    pub fn new(
-        fleet: &'a Fleet,
-        application: &str,
-        members: &[&'a Member<'a>],
-        replaced: Option<&'a Member<'a>>,
-    ) -> Self {
+    pub fn new(fleet: &'a Fleet, application: &str, members: &[&'a Member<'a>], switch: &Switch<'a>) -> Self {
+        let replaced = switch.replaced;
         let mut members = members.to_vec();
         members.retain(|member| replaced.is_none_or(|replaced| replaced.ids() != member.ids()));
         let all: Vec<&Member<'_>> = members.iter().copied().chain(replaced).collect();
@@ -79,6 +78,7 @@ impl<'a> Plan<'a> {
             remarks: Remarks::default(),
             fleet,
             neighbours: Neighbours::new(fleet, &all),
+            staying: Neighbours::new(fleet, &[&all[..], &switch.members].concat()),
             node_labels: NodeLabels::new(),
         };
         for &member in &members {
@@ -92,7 +92,7 @@ impl<'a> Plan<'a> {
             plan.services.push(PlannedService { member, spec });
         }
         for (source, is_written) in plan.sources() {
-            plan.neighbours.check_data(&source, is_written, &mut plan.remarks);
+            plan.staying.check_data(&source, is_written, &mut plan.remarks);
         }
         plan
     }
@@ -141,7 +141,7 @@ impl<'a> Plan<'a> {
                 self.remarks
                     .block(format!("network {name} has the driver {}, which services cannot use", network.driver));
             }
-            self.neighbours.check_network(name, &mut self.remarks);
+            self.staying.check_network(name, &mut self.remarks);
         }
     }
 
@@ -337,18 +337,31 @@ impl<'a> Plan<'a> {
                 let is_known = |it: &DataSource| it.service == service.spec.name && it.target == mount.target;
                 if !sources.iter().any(is_known) {
                     let found = self.unused_source(&service.spec, mount, local, is_dir);
-                    found.iter().for_each(|source| self.neighbours.check_data(source, true, &mut self.remarks));
+                    found.iter().for_each(|source| self.staying.check_data(source, true, &mut self.remarks));
                     sources.extend(found);
                 }
             }
         }
+
+        // A source would tie its service to the node.
+        let movable = self.services.iter().filter(|planned| planned.member.keeps_placement());
+        let movable = Vec::from_iter(movable.map(|planned| &planned.spec.name));
+        let stays_bound = |source: &DataSource| {
+            let service = project.services.iter().find(|service| service.spec.name == source.service);
+            service.is_some_and(|service| {
+                service.mounts().iter().any(|it| it.target == source.target && it.kind == MountKind::Bind)
+            })
+        };
+        sources.retain(|source| {
+            source.kind != SourceKind::Bind || !movable.contains(&&source.service) || !stays_bound(source)
+        });
 
         self.explain(project);
         let specs = || project.services.iter().map(|service| &service.spec);
         let of_routes = PROXY_PORTS.map(|published_port| PortConfig { published_port, ..PortConfig::default() });
         let of_routes = of_routes.iter().filter(|_| specs().any(|spec| !spec.routes.is_empty()));
         for port in specs().flat_map(ServiceSpec::ingress_ports).chain(of_routes) {
-            self.neighbours.check_port(port, &mut self.remarks);
+            self.staying.check_port(port, &mut self.remarks);
         }
 
         let mut docker = self.docker_parts(project);

@@ -5,11 +5,13 @@ use std::sync::Arc;
 
 use skep_api_types::docker::{Swarm, SwarmService};
 use skep_model::adoption::DockerService;
+use skep_model::container::Mount;
 use skep_model::name::scoped_service_name;
 use skep_model::{NodeId, ServiceMode, ServiceSpec};
 
 use crate::Remarks;
 use crate::containers::is_anonymous;
+use crate::cron_labels;
 use crate::fleet::{Fleet, Host, Member};
 
 /// The label that stands for a node's role in Docker's swarm, if its role in the cluster is another one.
@@ -45,12 +47,17 @@ impl<'a> SwarmMember<'a> {
                 ));
             }
         }
-        if self.service.spec.mode.is_job() && self.member.is_running() {
+        let is_job = self.service.spec.mode.is_job() || cron_labels::is_scheduled(&self.service.spec);
+        if is_job && self.member.is_running() {
             remarks.block(format!("job {name} is running: wait until it has ended"));
         }
+        self.check_socket(remarks);
 
         let mut spec =
             ServiceSpec { name: scoped_service_name(application, &self.member.key), ..self.service.spec.clone() };
+        if let Err(reason) = cron_labels::translate(self.fleet, &mut spec) {
+            remarks.block(format!("cannot translate the labels of swarm-cronjob on service {name}: {reason}"));
+        }
         spec.endpoint_spec.get_or_insert_default().ports.clone_from(&self.service.ports);
         for node in &self.swarm.nodes {
             let Some(host) = self.fleet.swarm_host(&node.id) else { continue };
@@ -77,6 +84,23 @@ impl<'a> SwarmMember<'a> {
             }
         }
         spec
+    }
+
+    /// Blocks a tool that asks a manager of Docker for the services, and would get the socket of a worker.
+    fn check_socket(&self, remarks: &mut Remarks) {
+        let task = &self.service.spec.task_template;
+        let is_agent = self.service.spec.mode == ServiceMode::Global && task.placement.constraints.is_empty();
+        if is_agent || !task.container.mounts.iter().any(Mount::binds_daemon_socket) {
+            return;
+        }
+        for host in self.member.replicas.iter().map(|replica| replica.host) {
+            if host.docker.swarm.is_some() && !host.is_manager {
+                remarks.block(format!(
+                    "service {} uses the socket of {1}, which is a manager only in Docker: run 'skep node promote {1}'",
+                    self.service.spec.name, host.name
+                ));
+            }
+        }
     }
 
     /// Rewrites a constraint that refers to something of Docker. Returns `None` if all nodes of the cluster satisfy it.
@@ -109,6 +133,8 @@ impl<'a> SwarmMember<'a> {
     pub(crate) fn docker_service(&self, remarks: &mut Remarks) -> Option<DockerService> {
         let spec = &self.service.spec;
         let replicas = match spec.mode {
+            // A replica would run the job at once. swarm-cronjob scales the service up when the time comes.
+            ServiceMode::Replicated { .. } if cron_labels::is_scheduled(spec) => Some(0),
             ServiceMode::Replicated { replicas } => Some(replicas),
             ServiceMode::Global => None,
             ServiceMode::ReplicatedJob { .. } | ServiceMode::GlobalJob => return None,

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use skep_model::NodeId;
 
-use crate::traefik::Traefik;
+use crate::traefik::{ClusterSettings, Traefik};
 use crate::*;
 
 const ID: &str = "6be124cd31a01035aad4ad802b3c0512d9356ed5e35653aa863f9fa9c886cf9b";
@@ -45,8 +45,10 @@ fn adopt(hosts: Vec<Host>, name: &str, traefik_file: Option<&str>) -> (String, S
         traefik.add_dynamic("dynamic.yml", text.as_bytes()).unwrap();
         traefik
     });
-    let mut plan = Plan::new(&fleet, name, &Vec::from_iter(&workload.members), traefik.as_ref().map(|it| it.member));
-    traefik.map(|traefik| traefik.translate(&mut plan));
+    let switch = Switch { members: Vec::from_iter(&workload.members), replaced: traefik.as_ref().map(|it| it.member) };
+    let mut plan = Plan::new(&fleet, name, &switch.members, &switch);
+    let cluster = ClusterSettings { trusted_proxies: vec!["10.1.0.0/16".parse().unwrap()], has_dns_provider: false };
+    traefik.map(|traefik| traefik.translate(std::slice::from_mut(&mut plan), &cluster));
     let text = compose_file(&plan, None).to_yaml().unwrap();
     (text.split_whitespace().collect::<Vec<_>>().join(" "), format!("{:?}", plan.remarks))
 }
@@ -144,10 +146,57 @@ fn constraints_select_the_same_hosts_as_in_docker() {
     assert!(adopt(vec![manager()], "db", None).1.contains("has a task on old"));
 }
 
+/// Returns the file and the remarks for the service `app` of a swarm, which runs on the second of two nodes.
+fn adopt_service(spec: Value, mut worker: Value) -> (String, String) {
+    let mut service =
+        json!({"ID": "s", "Spec": {"Name": "app", "TaskTemplate": {"ContainerSpec": {"Image": "app:1"}}}});
+    merge(&mut service["Spec"], spec);
+    let tool = json!({"Image": "crazymax/swarm-cronjob", "Env": ["TZ=Europe/Paris"]});
+    let swarm = json!({
+        "Nodes": [{"ID": "a", "IsManager": true}, {"ID": "b"}],
+        "Services": [service, {"ID": "c", "Spec": {"Name": "cron", "TaskTemplate": {"ContainerSpec": tool}}}],
+        "Tasks": [{"ID": "t", "ServiceID": "s", "NodeID": "b"}],
+    });
+    merge(&mut worker, json!({"SwarmNode": "b"}));
+    let (file, remarks) = adopt(vec![host(1, json!({"SwarmNode": "a", "Swarm": swarm})), host(2, worker)], "app", None);
+    (file.replace('"', ""), remarks)
+}
+
+#[test]
+fn service_is_only_pinned_if_it_writes_to_a_local_disk() {
+    let labels = json!({"com.docker.swarm.service.id": "s", "com.docker.swarm.task.id": "t"});
+    for (is_read_only, shared, is_pinned) in
+        [(false, "/other", true), (false, "/srv/files", false), (true, "/other", false)]
+    {
+        let mount = json!({"Type": "bind", "Source": "/srv/files", "Target": "/files", "ReadOnly": is_read_only});
+        let task = container("app.1", json!({"Config": {"Labels": labels}}));
+        let (file, _) = adopt_service(
+            json!({"TaskTemplate": {"ContainerSpec": {"Mounts": [mount]}}}),
+            json!({"Containers": [task], "SharedPaths": [shared]}),
+        );
+        let expected = if is_pinned { "node.hostname==n2" } else { "node.platform.os==linux" };
+        assert!(file.ends_with(&format!("constraints: - {expected}")), "{file}");
+    }
+}
+
+#[test]
+fn labels_of_swarm_cronjob_become_a_schedule() {
+    let translate = |schedule: &str| {
+        let labels = json!({"swarm.cronjob.enable": "true", "swarm.cronjob.schedule": schedule});
+        adopt_service(json!({"Labels": labels, "Mode": {"Replicated": {"Replicas": 0}}}), json!({}))
+    };
+    let (file, _) = translate("0 30 3 * * *");
+    assert!(file.contains("cron: 0 30 3 * * * timezone: Europe/Paris") && !file.contains("swarm.cronjob"), "{file}");
+    assert!(translate("CRON_TZ=Asia/Tokyo @daily").0.contains("timezone: Asia/Tokyo"));
+    assert!(translate("@every 90s").1.contains("cannot translate the labels of swarm-cronjob"));
+}
+
 #[test]
 fn route_is_never_easier_to_reach_than_through_traefik() {
     let translate = |labels: &[(&str, &str)], extra_arg: &str| {
         let mut all = json!({"traefik.http.routers.web.rule": "Host(`a.com`)", "traefik.http.routers.web.tls": "true"});
+        // Only Traefik 1 reads this label.
+        all["traefik.frontend.rule"] = json!("Host:old.com");
         labels.iter().for_each(|(key, value)| all[format!("traefik.http.{key}")] = json!(value));
         let web = container("web", json!({"Config": {"Labels": all, "ExposedPorts": {"80/tcp": {}}}}));
         let args = ["--entrypoints.https.address=:443", "--entryPoints.vpn.address", ":8443", extra_arg];
@@ -172,23 +221,41 @@ fn route_is_never_easier_to_reach_than_through_traefik() {
     ];
     let admin =
         [uses, ("routers.web.rule", "Host(`a.com`) && PathPrefix(`/admin`)"), ("middlewares.m.basicauth.users", "a:b")];
+    let forward_auth = [
+        uses,
+        ("middlewares.m.forwardauth.address", "http://web:9091/check?to=a"),
+        ("middlewares.m.forwardauth.authResponseHeaders", "Remote-User"),
+    ];
+    let unknown = [uses, ("middlewares.m.ratelimit.average", "1"), ("middlewares.m.retry.attempts", "1")];
     // The second value is an argument of Traefik, or its dynamic file.
-    let cases: [(&[_], _, _); 16] = [
+    let cases: [(&[_], _, _); 24] = [
         (&admin, "", "plain_prefix: true"),
         (
             &[("routers.web.middlewares", "m@file")],
             "{http: {middlewares: {m: {basicAuth: {users: ['a:b']}}}}}",
             "basic_auth: m-file-users",
         ),
-        (&[], "{http: {routers: {r: {rule: 'Host(`a.com`) && Path(`/x`)'}}}}", "router r may apply to the same sites"),
-        (&[], "{tls: {options: {default: {clientAuth: {caFiles: [a]}}}}}", "client certificates"),
-        (&[], "--providers.redis.endpoints=db", "the provider redis"),
+        (&[], "{http: {routers: {r: {rule: 'Host(`a.com`) && Path(`/x`)'}}}}", "router r in Traefik's files"),
+        (&[], "{tls: {options: {default: {clientAuth: {caFiles: [a]}}}}}", "clientauth.cafiles has no equivalent"),
+        (&[], "--providers.redis.endpoints=db", "providers.redis.endpoints has no equivalent"),
         (&[], "", "x-routes: - a.com:80 Remarks { blockers: []"),
         (&[("services.s.loadbalancer.server.port", "81")], "", "- a.com:81"),
         (&[uses, ("middlewares.m.basicauth.users", "ann:$apr1$a$b")], "", "basic_auth: m-users"),
         (&[uses, ("middlewares.m.ipallowlist.sourcerange", "10.0.0.0/8")], "", "allow: - 10.0.0.0/8"),
         (&www, "", "- a.com:80 - host: www.a.com redirect: a.com"),
-        (&[uses, ("middlewares.m.forwardauth.address", "http://sso")], "", "forwardauth.address has no equivalent"),
+        (&[uses, ("middlewares.m.forwardauth.address", "http://sso")], "", "not that of an adopted service"),
+        (&forward_auth, "", "forward_auth: service: web port: 9091 path: /check?to=a headers: - Remote-User"),
+        (&unknown, "", "ratelimit.average has no equivalent; middleware m: retry.attempts has no equivalent"),
+        (&[], "--entrypoints.https.proxyProtocol.trustedIPs=10.1.0.9", "blockers: []"),
+        (
+            &[],
+            "--entrypoints.https.forwardedHeaders.trustedIPs=10.0.0.0/8",
+            "--trusted-proxy 10.0.0.0/8 --trusted-proxy 10.1.",
+        ),
+        (&[], "--certificatesResolvers.le.acme.dnsChallenge.provider=ovh", "skep dns connect"),
+        (&[], "--experimental.plugins.a.version=1", "experimental.plugins.a.version has no equivalent"),
+        (&[], "--providers.docker.constraints=Label(`zone`, `public`)", "none of its services has a router"),
+        (&[], "{tls: {certificates: [{certFile: a}]}}", "tls.certificates has no equivalent"),
         (&[("routers.web.middlewares", "sso@file")], "", "cannot find the middleware sso@file"),
         (&[], "--entrypoints.https.http.middlewares=sso@file", "cannot find the middleware sso@file"),
         (&[("routers.web.tls.options", "mtls@file")], "", "tls.options has no equivalent"),

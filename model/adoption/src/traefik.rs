@@ -7,6 +7,7 @@ mod certificates;
 mod middlewares;
 mod rule;
 mod settings;
+mod support;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,12 +15,13 @@ use anyhow::{Context as _, bail, ensure};
 pub use certificates::certificates;
 use skep_model::SecretBytes;
 use skep_model::route::Route;
+pub use support::ClusterSettings;
 
 use self::middlewares::Middlewares;
 use self::settings::Settings;
 use crate::containers::requested_ports;
-use crate::fleet::{Member, Workload};
-use crate::plan::Plan;
+use crate::fleet::{Member, Replica, Workload, image_name};
+use crate::plan::{Plan, PlannedService};
 
 /// The places in which Traefik looks for its static configuration.
 const CONFIG_FILES: [&str; 6] = [
@@ -39,8 +41,8 @@ pub struct Traefik<'a> {
     settings: Settings,
     /// The configuration in the files of the provider `file`.
     dynamic: Settings,
-    /// The labels of each container and service that Traefik reads.
-    providers: Vec<(&'a Member<'a>, Settings)>,
+    /// Everything that Docker has.
+    members: Vec<&'a Member<'a>>,
 }
 
 /// The translation of a router for one host, path and entry point.
@@ -60,24 +62,36 @@ pub fn has_labels(member: &Member<'_>) -> bool {
         && labels.get("traefik.enable").is_none_or(|value| value != "false")
 }
 
-fn is_traefik(member: &Member<'_>) -> bool {
+fn image_of<'a>(member: &Member<'a>) -> &'a str {
     let of_service = member.service.map(|(service, _)| &service.spec.task_template.container.image);
-    let image = of_service.or_else(|| member.first().map(|replica| &replica.container.config.image));
-    let name = image.and_then(|image| image.split('@').next()?.rsplit('/').next()?.split(':').next());
-    name == Some("traefik")
+    of_service.or_else(|| member.first().map(|replica| &replica.container.config.image)).map_or("", String::as_str)
+}
+
+/// Returns an error that names all settings for which `is_known` is false.
+fn require_known<'a>(keys: impl Iterator<Item = &'a str>, is_known: impl Fn(&str) -> bool) -> anyhow::Result<()> {
+    match Vec::from_iter(keys.filter(|key| !is_known(key)))[..] {
+        [] => Ok(()),
+        [only] => bail!("{only} has no equivalent"),
+        ref several => bail!("{} have no equivalent", several.join(", ")),
+    }
+}
+
+/// Returns one error with the texts of all `errors`, if there are any.
+fn join_errors(errors: impl IntoIterator<Item = anyhow::Error>) -> anyhow::Result<()> {
+    let mut texts = Vec::from_iter(errors.into_iter().map(|error| format!("{error:#}")));
+    texts.dedup();
+    ensure!(texts.is_empty(), "{}", texts.join("; "));
+    Ok(())
 }
 
 impl<'a> Traefik<'a> {
-    /// Returns the one Traefik that runs, or else the one that is stopped.
+    /// Returns the one Traefik that runs.
     pub fn find(workloads: &'a [Workload<'a>]) -> anyhow::Result<Self> {
-        let members = || workloads.iter().flat_map(|workload| &workload.members);
-        let mut found: Vec<&Member<'_>> = members().filter(|member| is_traefik(member)).collect();
-        if found.iter().any(|member| member.is_running()) {
-            found.retain(|member| member.is_running());
-        }
-        let member = match found[..] {
+        let members = Vec::from_iter(workloads.iter().flat_map(|workload| &workload.members));
+        let found = members.iter().filter(|member| image_name(image_of(member)) == "traefik" && member.is_running());
+        let member = match Vec::from_iter(found.copied())[..] {
             [only] => only,
-            [] => bail!("--routes needs Traefik's settings, but no container or service has the image traefik"),
+            [] => bail!("--routes needs Traefik's settings, but Docker runs no container with the image traefik"),
             _ => bail!(
                 "Docker has several Traefiks, so Skep cannot know which one serves a site: write x-routes yourself"
             ),
@@ -90,20 +104,26 @@ impl<'a> Traefik<'a> {
             (None, Some(replica)) => (&replica.container.args, &replica.container.config.env),
             (None, None) => bail!("Traefik has no container"),
         };
-        let settings = Settings::of_command(args, env);
-        let is_enabled = |labels: &Settings| {
-            let is_opt_in = ["docker", "swarm"]
-                .iter()
-                .any(|it| settings.get(&format!("providers.{it}.exposedbydefault")) == Some("false"));
-            labels.get("enable").map_or(!is_opt_in, |value| value.eq_ignore_ascii_case("true"))
-        };
-        let providers = members().map(|member| (member, Settings::of_labels(&member.labels())));
-        Ok(Self {
-            member,
-            providers: providers.filter(|(_, labels)| is_enabled(labels)).collect(),
-            settings,
-            dynamic: Settings::default(),
-        })
+        Ok(Self { member, settings: Settings::of_command(args, env), dynamic: Settings::default(), members })
+    }
+
+    /// Returns the labels of each container and service that Traefik reads.
+    fn providers(&self) -> Vec<(&'a Member<'a>, Settings)> {
+        let setting =
+            |key: &str| ["docker", "swarm"].map(|provider| self.settings.get(&format!("providers.{provider}.{key}")));
+        let is_opt_in = setting("exposedbydefault").contains(&Some("false"));
+        let required = Vec::from_iter(setting("constraints").into_iter().flatten().filter_map(support::required_label));
+
+        let mut providers = Vec::new();
+        for &member in &self.members {
+            let all = member.labels();
+            let labels = Settings::of_labels(&all);
+            let is_enabled = labels.get("enable").map_or(!is_opt_in, |value| value.eq_ignore_ascii_case("true"));
+            if is_enabled && required.iter().all(|&(key, value)| all.get(key).is_some_and(|found| found == value)) {
+                providers.push((member, labels));
+            }
+        }
+        providers
     }
 
     /// Returns the paths in Traefik's container that may have its static configuration. The first one that exists counts.
@@ -115,12 +135,6 @@ impl<'a> Traefik<'a> {
     /// Uses the file at `path`. As in Traefik, it replaces the arguments and the variables.
     pub fn set_config(&mut self, path: &str, content: &[u8]) -> anyhow::Result<()> {
         self.settings = Settings::of_file(path, content).with_context(|| format!("cannot read Traefik's {path}"))?;
-        if ["docker", "swarm"]
-            .iter()
-            .any(|it| self.settings.get(&format!("providers.{it}.exposedbydefault")) == Some("false"))
-        {
-            self.providers.retain(|(_, labels)| labels.get("enable").is_some());
-        }
         Ok(())
     }
 
@@ -149,93 +163,86 @@ impl<'a> Traefik<'a> {
         paths.map(|path| std::path::Path::new("/").join(path).display().to_string()).collect()
     }
 
-    /// Gives the services of a plan their routes. Returns the secrets that these need, by name.
-    pub fn translate(&self, plan: &mut Plan<'_>) -> BTreeMap<String, SecretBytes> {
-        let mut middlewares =
-            Middlewares::new(&plan.application, self.providers.iter().map(|(_, labels)| labels), &self.dynamic);
-        let mut elsewhere = BTreeSet::new();
-        for (member, labels) in self.providers.iter().filter(|(member, _)| member.ids() != self.member.ids()) {
-            let Some(service) = plan.services.iter_mut().find(|service| service.member.ids() == member.ids()) else {
-                let rules = labels.groups("http.routers").into_values().filter(|_| member.is_running());
-                let rules = rules.filter_map(|router| rule::parse(router.get("rule")?).ok());
-                elsewhere.extend(rules.flatten().map(|(host, _)| host));
-                continue;
-            };
-            match self.routes(member, labels, &mut middlewares) {
-                Ok(routes) => service.spec.routes = routes,
-                Err(error) => {
-                    plan.remarks.block(format!("cannot translate Traefik's labels of {}: {error:#}", member.key))
+    /// Gives the services of all plans their routes. Returns the secrets that the routes of each plan need, by name. Reasons
+    /// against the whole switch go to the first plan.
+    pub fn translate(&self, plans: &mut [Plan<'_>], cluster: &ClusterSettings) -> Vec<BTreeMap<String, SecretBytes>> {
+        let providers = self.providers();
+        let service_names = service_names(plans);
+        let mut secrets = Vec::new();
+        for plan in plans.iter_mut() {
+            let labels = providers.iter().map(|(_, labels)| labels);
+            let mut middlewares = Middlewares::new(&plan.application, labels, &self.dynamic, &service_names);
+            for service in &mut plan.services {
+                let member = service.member;
+                let Some((_, labels)) = providers.iter().find(|(other, _)| other.ids() == member.ids()) else {
+                    continue;
+                };
+                match self.routes(member, labels, &mut middlewares) {
+                    Ok(routes) => service.spec.routes = routes,
+                    Err(error) => {
+                        plan.remarks.block(format!("cannot translate Traefik's labels of {}: {error:#}", member.key))
+                    }
                 }
             }
+            secrets.push(middlewares.secrets);
         }
 
-        let routes: Vec<&Route> = plan.services.iter().flat_map(|service| &service.spec.routes).collect();
-        if routes.is_empty() && plan.remarks.blockers.is_empty() {
-            plan.remarks.block("none of its services has a router of Traefik: leave out --routes".to_owned());
+        let mut blockers = support::blockers(image_of(self.member), &self.settings, &self.dynamic, cluster);
+        let services = || plans.iter().flat_map(|plan| &plan.services);
+        if services().all(|service| service.spec.routes.is_empty())
+            && plans.iter().all(|plan| plan.remarks.blockers.is_empty())
+        {
+            blockers.push("none of its services has a router of Traefik: leave out --routes".to_owned());
         }
-        // A router of something else may be what protects a part of these sites.
-        let hosts: BTreeSet<&String> = routes.iter().map(|route| &route.host).collect();
-        let is_ours = |member: &Member<'_>| plan.services.iter().any(|service| service.member.ids() == member.ids());
-        let of_others = self.providers.iter().filter(|(member, _)| !is_ours(member) && member.is_running());
-        let of_others = of_others
-            .flat_map(|(_, labels)| labels.groups("http.routers"))
-            .filter(|(_, it)| it.get("service").is_some());
-        for (name, router) in of_others.chain(self.dynamic.groups("http.routers")) {
-            let text = router.get("rule").unwrap_or_default();
-            let matched: Option<Vec<String>> =
-                rule::parse(text).ok().map(|all| all.into_iter().map(|(host, _)| host).collect());
-            let is_for_other_hosts = match &matched {
-                Some(matched) => matched.iter().all(|host| !hosts.contains(host)),
-                None => {
-                    text.contains("Host(")
-                        && !text.contains("||")
-                        && hosts.iter().all(|host| !text.to_lowercase().contains(*host))
-                }
-            };
-            let is_internal = router.get("service").is_some_and(|service| service.ends_with("@internal"));
-            if !is_for_other_hosts && !is_internal {
-                plan.remarks
-                    .block(format!("Traefik's router {name} may apply to the same sites, and cannot be translated"));
+
+        // Traefik stops, so each router that does not move takes a site offline, or the protection from a part of one.
+        for (member, labels) in providers.iter().filter(|(member, _)| member.is_running()) {
+            if services().any(|service| service.member.ids() == member.ids()) {
+                continue;
             }
-            elsewhere.extend(matched.into_iter().flatten());
-        }
-        let is_known = |name: &str| ["docker", "swarm", "file", "providersthrottleduration"].contains(&name);
-        for name in self.settings.keys().filter_map(|key| key.strip_prefix("providers.")?.split('.').next()) {
-            if !is_known(name) {
-                plan.remarks.block(format!("Traefik also has the provider {name}, whose routers Skep cannot read"));
+            let name = member.first().map_or("", |replica| replica.workload());
+            if member.ids() == self.member.ids() {
+                let routers = site_routers(labels).filter(|(_, router)| router.get("service").is_some());
+                blockers
+                    .extend(routers.map(|(router, _)| format!("Traefik's own router {router} cannot be translated")));
+            } else if site_routers(labels).next().is_some()
+                || ["tcp", "udp"].iter().any(|it| !labels.groups(it).is_empty())
+            {
+                blockers
+                    .push(format!("Traefik also serves {name}, which would be offline: adopt it too, or use --all"));
             }
         }
-        if self.dynamic.keys().any(|key| key.starts_with("tls.options.default.clientauth")) {
-            plan.remarks.block("Traefik asks for client certificates, which routes cannot do".to_owned());
+        blockers.extend(
+            site_routers(&self.dynamic)
+                .map(|(name, _)| format!("router {name} in Traefik's files cannot be translated")),
+        );
+        if let Some(first) = plans.first_mut() {
+            blockers.into_iter().for_each(|text| first.remarks.block(text));
         }
-        if self.member.is_running() && !elsewhere.is_empty() {
-            let sites = Vec::from_iter(elsewhere).join(", ");
-            plan.remarks.warn(format!("stopping Traefik takes these sites offline until they have routes: {sites}"));
-        }
-        middlewares.secrets
+        secrets
     }
 
     fn routes(
         &self,
         member: &Member<'_>,
         labels: &Settings,
-        middlewares: &mut Middlewares,
+        middlewares: &mut Middlewares<'_>,
     ) -> anyhow::Result<Vec<Route>> {
-        let is_known = |key: &str| {
-            ["enable", "docker.", "swarm.", "constraint-label", "http."].iter().any(|it| key.starts_with(it))
-        };
-        if let Some(key) = labels.keys().find(|key| !is_known(key)) {
-            bail!("traefik.{key} has no equivalent");
-        }
+        // Traefik ignores labels outside of its sections, such as `traefik.port` of version 1.
+        let is_known = |key: &str| ["tcp.", "udp.", "tls."].iter().all(|section| !key.starts_with(section));
+        let mut errors = Vec::from_iter(require_known(labels.keys(), is_known).err());
         let mut found: BTreeMap<String, Vec<Translated>> = BTreeMap::new();
         let routers = labels.groups("http.routers");
         for (name, router) in &routers {
-            let translated =
-                self.router(member, labels, router, middlewares).with_context(|| format!("router {name}"))?;
-            for one in translated {
-                found.entry(one.address.clone()).or_default().push(one);
+            match self.router(member, labels, router, middlewares) {
+                Ok(translated) => {
+                    translated.into_iter().for_each(|one| found.entry(one.address.clone()).or_default().push(one))
+                }
+                Err(error) => errors.push(error.context(format!("router {name}"))),
             }
         }
+        join_errors(errors)?;
+
         let has_priority = routers.values().any(|router| router.get("priority").is_some());
         let mut routes = Vec::new();
         for (address, mut candidates) in found {
@@ -260,16 +267,14 @@ impl<'a> Traefik<'a> {
         member: &Member<'_>,
         labels: &Settings,
         router: &Settings,
-        middlewares: &mut Middlewares,
+        middlewares: &mut Middlewares<'_>,
     ) -> anyhow::Result<Vec<Translated>> {
         let is_known = |key: &str| {
             ["rule", "entrypoints", "middlewares", "service", "priority", "tls", "tls.certresolver"].contains(&key)
                 || key.starts_with("tls.domains")
                 || key.starts_with("observability.")
         };
-        if let Some(key) = router.keys().find(|key| !is_known(key)) {
-            bail!("{key} has no equivalent");
-        }
+        require_known(router.keys(), is_known)?;
         let addresses = rule::parse(router.get("rule").context("it has no rule")?)?;
         let own_tls = router
             .get("tls")
@@ -338,12 +343,33 @@ impl<'a> Traefik<'a> {
             Some((service, _)) => service.ports.clone(),
             None => self.member.first().map(requested_ports).unwrap_or_default(),
         };
-        // A Traefik in the host's network, or a service that an adoption has stopped, publishes no ports.
-        let has_own_ports = self.member.service.is_some() && !self.member.is_running()
-            || self.member.first().is_some_and(|replica| replica.container.host_config.network_mode == "host");
+        // A Traefik in the host's network publishes no ports.
+        let has_own_ports =
+            self.member.first().is_some_and(|replica| replica.container.host_config.network_mode == "host");
         let mut published = ports.iter().filter(|it| it.target_port.to_string() == port && it.host_ip.is_none());
         published.any(|it| [80, 443].contains(&it.published_port)) || has_own_ports && ["80", "443"].contains(&port)
     }
+}
+
+/// Returns the HTTP routers by name, apart from those for Traefik's own dashboard and redirections.
+fn site_routers(settings: &Settings) -> impl Iterator<Item = (String, Settings)> + use<> {
+    let is_internal = |router: &Settings| router.get("service").is_some_and(|service| service.ends_with("@internal"));
+    settings.groups("http.routers").into_iter().filter(move |(_, router)| !is_internal(router))
+}
+
+/// Returns the services that each host name stands for in Docker.
+fn service_names(plans: &[Plan<'_>]) -> BTreeMap<String, BTreeSet<String>> {
+    let mut all: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for PlannedService { member, spec } in plans.iter().flat_map(|plan| &plan.services) {
+        let mut names = vec![member.key.as_str()];
+        names.extend(member.service.map(|(service, _)| service.spec.name.as_str()));
+        names.extend(member.replicas.iter().map(Replica::name));
+        names.extend(spec.task_template.networks.iter().flat_map(|network| &network.aliases).map(String::as_str));
+        for name in names {
+            all.entry(name.to_lowercase()).or_default().insert(spec.name.clone());
+        }
+    }
+    all
 }
 
 /// Sets the port of a route, and the way in which the proxy talks to it.
@@ -356,6 +382,7 @@ fn set_backend(route: &mut Route, member: &Member<'_>, labels: &Settings, router
         None if services.len() > 1 => bail!("it names none of several services"),
         None => services.into_values().next().unwrap_or_default(),
     };
+    let mut unknown = Vec::new();
     for (key, value) in service.entries() {
         match (key.trim_prefix("loadbalancer."), value) {
             ("server.port", port) => route.port = port.trim().parse().context("invalid port")?,
@@ -366,9 +393,10 @@ fn set_backend(route: &mut Route, member: &Member<'_>, labels: &Settings, router
                 skep_compose::routes::DEFAULT_STICKY_COOKIE.clone_into(&mut route.sticky_cookie);
             }
             (key, _) if key.starts_with("sticky") || key.starts_with("healthcheck.") => {}
-            _ => bail!("{key} has no equivalent"),
+            _ => unknown.push(key),
         }
     }
+    require_known(unknown.into_iter(), |_| false)?;
     if route.port == 0 {
         // Traefik takes the lowest exposed port.
         let exposed = member.first().into_iter().flat_map(|replica| replica.container.config.exposed_ports.keys());

@@ -38,6 +38,18 @@ pub struct AdoptRequest {
     pub shared: BTreeSet<String>,
     /// Certificate chains with their private keys in PEM format, by host name.
     pub certificates: BTreeMap<String, SecretBytes>,
+    /// The further applications that move in the same switch, in the order of their deployment.
+    pub others: Vec<OtherApplication>,
+}
+
+/// A further application of an adoption.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct OtherApplication {
+    pub name: String,
+    /// Has no `Others`.
+    pub request: AdoptRequest,
 }
 
 /// The effect that an adoption would have.
@@ -61,6 +73,8 @@ pub struct PlannedCopy {
     pub node_id: String,
     pub node: String,
     pub source: String,
+    /// The names of the services that use the volume.
+    pub services: BTreeSet<String>,
 }
 
 /// The state of an adoption.
@@ -72,7 +86,8 @@ pub struct Adoption {
     pub id: String,
     /// The ID of the operation that moves it, or has last moved it.
     pub operation: String,
-    pub application: String,
+    /// The names of the applications, which move together.
+    pub applications: Vec<String>,
     pub phase: AdoptionPhase,
     /// The reason why the phase cannot end yet.
     pub blocker: String,
@@ -84,9 +99,7 @@ pub struct Adoption {
     pub copies: Vec<PlannedCopy>,
     /// The IDs of Docker's containers and services.
     pub parts: BTreeSet<String>,
-    /// Whether the application has services in the cluster.
+    /// Whether one of the applications has services in the cluster.
     pub has_services: bool,
-    /// Whether Docker had port 80 or 443, as its proxy does.
-    pub has_proxy: bool,
     pub progress: Option<Progress>,
 }

@@ -36,6 +36,8 @@ pub struct Inventory {
     pub networks: Vec<Network>,
     /// The sources of bind mounts that are directories.
     pub directories: BTreeSet<String>,
+    /// The sources of bind mounts that are on a file system which several hosts share, such as NFS.
+    pub shared_paths: BTreeSet<String>,
     /// Present on a manager of a swarm.
     pub swarm: Option<Swarm>,
     /// The TCP ports on which other containers can reach each running container, by its ID.

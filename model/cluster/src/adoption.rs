@@ -1,11 +1,11 @@
-//! The move of an application from Docker to this cluster, and back (ADR 67).
+//! The move of applications from Docker to this cluster, and back (ADR 67).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
 
-use crate::id::{NodeId, ids};
+use crate::id::{NodeId, ServiceId, ids};
 use crate::managed_volume::{CopyId, VolumeUser};
 use crate::meta::Meta;
 use crate::port::PortConfig;
@@ -17,12 +17,12 @@ ids! {
     AdoptionId,
 }
 
-/// The state of an adoption. It stays after the end, because it says how Docker runs the application again.
+/// The state of an adoption. It stays after the end, because it says how Docker runs the applications again.
 #[derive(Clone, Debug, PartialEq, Extensible)]
 pub struct Adoption {
     pub id: AdoptionId,
     pub meta: Meta,
-    /// The name of the application, which may not exist yet.
+    /// The name of the first application, which may not exist yet.
     pub application: String,
     pub phase: AdoptionPhase,
     /// The time at which `phase` began.
@@ -41,20 +41,36 @@ pub struct Adoption {
     pub error: Option<String>,
     /// The time at which Docker's containers began to stop.
     pub stopped_at: Timestamp,
-    /// Whether published ports and routes lead to the tasks while they are starting. See [`Self::is_closed`].
+    /// Whether all services have worked, so that clients may have written to them. See [`Self::is_closed`].
     pub is_open: bool,
     /// The time from `stopped_at` until they did.
     pub downtime: Nanos,
     /// Whether a user has asked to go back after the adoption had succeeded.
     pub is_undoing: bool,
+    /// The names of the further applications. All move together, and all go back together.
+    #[added]
+    pub others: Vec<String>,
+    /// The services that only start when the others run. A proxy such as Traefik then finds all of them at once.
+    #[added]
+    pub waiting_services: BTreeSet<ServiceId>,
 }
 
 impl Adoption {
-    /// Returns whether clients must not reach the application. It may still go back to Docker, and would then lose
-    /// what they have written.
+    pub fn applications(&self) -> impl Iterator<Item = &String> {
+        std::iter::once(&self.application).chain(&self.others)
+    }
+
+    /// Returns the names of the applications for a message: `proxy, shop, blog`.
+    #[must_use]
+    pub fn title(&self) -> String {
+        crate::list::shortened(self.applications().cloned()).join(", ")
+    }
+
+    /// Returns whether ports, routes and schedules must not begin. The applications may still go back to Docker, and would
+    /// then lose what was written.
     #[must_use]
     pub fn is_closed(&self) -> bool {
-        self.phase == AdoptionPhase::Starting && !self.is_open
+        matches!(self.phase, AdoptionPhase::Starting | AdoptionPhase::Removing) && !self.is_open
     }
 }
 
@@ -126,6 +142,31 @@ pub struct DockerParts {
     pub hosts: BTreeMap<NodeId, DockerHost>,
     pub services: Vec<DockerService>,
     pub replicas: Vec<DockerReplica>,
+}
+
+impl DockerParts {
+    /// Adds the parts of another application. Both may have the proxy that routes replace.
+    pub fn merge(&mut self, other: Self) {
+        fn add_missing<T: PartialEq>(all: &mut Vec<T>, mut added: Vec<T>) {
+            added.retain(|item| !all.contains(item));
+            all.extend(added);
+        }
+        for (node, added) in other.hosts {
+            let host = self.hosts.entry(node).or_default();
+            add_missing(&mut host.containers, added.containers);
+            add_missing(&mut host.ports, added.ports);
+            host.task_volumes.extend(added.task_volumes);
+            host.controls_services |= added.controls_services;
+        }
+        add_missing(&mut self.services, other.services);
+        self.replicas.extend(other.replicas);
+    }
+
+    /// Returns the IDs of the containers and services.
+    pub fn ids(&self) -> impl Iterator<Item = &String> {
+        let containers = self.hosts.values().flat_map(|host| &host.containers).map(|container| &container.id);
+        containers.chain(self.services.iter().map(|service| &service.id))
+    }
 }
 
 /// The facts about a container of Docker that the task in its place needs.
@@ -227,4 +268,7 @@ pub struct AdoptionWork {
     pub copies: Vec<(CopyId, String)>,
     /// See [`Adoption::stopped_at`].
     pub stopped_at: Timestamp,
+    /// See [`Adoption::others`].
+    #[added]
+    pub others: Vec<String>,
 }

@@ -44,6 +44,7 @@ pub fn task(id: u8, node: u128, network: u128) -> Task {
         drain_timeout: None,
         application_name: String::new(),
         is_one_off: false,
+        is_adopted: false,
         follows_compose: false,
         keeps_starting: false,
         devices: Vec::new(),

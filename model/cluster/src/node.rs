@@ -199,6 +199,10 @@ pub struct NodeDescription {
     #[serde(skip)]
     #[added]
     pub open_routing: Option<String>,
+    /// What a Docker on the host runs: the ID of the service for a task of a swarm, and the name of any other container.
+    #[serde(skip)]
+    #[added]
+    pub running_in_docker: BTreeSet<String>,
 }
 
 /// The usage of a file system, as `df` shows it. Both sizes are zero if it is unknown.

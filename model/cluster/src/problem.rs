@@ -143,6 +143,8 @@ pub enum ProblemKind {
     OutdatedImages,
     /// Neighbours can use the node as a router.
     Routing,
+    /// Docker runs its adopted service or container with this name again.
+    OldCopy(String),
 }
 
 impl ProblemKey {

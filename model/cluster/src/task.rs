@@ -578,6 +578,10 @@ pub struct Task {
     #[added]
     #[serde(skip)]
     pub inherited: Option<Box<InheritedContainer>>,
+    /// Whether the task's application has come from Docker. Its mounts of Docker's socket and logs then always get Skep's.
+    #[added]
+    #[serde(skip)]
+    pub is_adopted: bool,
 }
 
 /// The container that a replica keeps from one task to the next, for example across `skep stop` and `skep start`.

@@ -202,6 +202,18 @@ impl Tables {
         self.clusters.iter().next()
     }
 
+    /// Returns the last adoption that has moved the application with this name.
+    #[must_use]
+    pub fn adoption_of(&self, application: &str) -> Option<&Arc<skep_model::Adoption>> {
+        self.adoptions.iter().find(|adoption| adoption.applications().any(|name| name == application))
+    }
+
+    /// Returns the last adoption that has moved the application `owner`.
+    #[must_use]
+    pub fn adoption_of_owner(&self, owner: Owner) -> Option<&Arc<skep_model::Adoption>> {
+        self.adoption_of(&self.application(owner)?.name)
+    }
+
     /// Returns an error that names the nodes to upgrade if the cluster's version is lower than
     /// `needed`. `feature` is the subject of the message.
     pub fn require_version(&self, needed: ClusterVersion, feature: &str) -> Result<(), UpgradeNeeded> {

@@ -53,6 +53,22 @@ pub(super) async fn join(
     }
 }
 
+/// Returns `addr` with the alternate port if it has the usual one, and only the alternate one leads to a manager of the token's
+/// cluster. Docker's swarm may have the usual port on that host.
+pub(super) async fn find_port(addr: String, token: &JoinToken) -> String {
+    let Some(host) = addr.strip_suffix(&format!(":{CONTROL_PORT}")) else { return addr };
+    let alternate = format!("{host}:{}", NodePorts::ALTERNATE.control);
+    let is_manager = async |addr: &str| {
+        let (config, seen) = pinned_client_config(&[b"h2"]).ok()?;
+        let mut client = NodeCaClient::new(channel(addr, Arc::new(config)));
+        let root = tokio::time::timeout(PROBE_TIMEOUT, client.get_root_certificate(RootCertificateRequest {})).await;
+        let root_pem = String::from_utf8_lossy(&root.ok()?.ok()?.into_inner().certificate_pem).into_owned();
+        seen.is_manager_of(&root_pem, token.ca_digest(), UnixTime::now()).ok()
+    };
+    let has_alternate = is_manager(&addr).await != Some(true) && is_manager(&alternate).await == Some(true);
+    if has_alternate { alternate } else { addr }
+}
+
 /// Describes a failed attempt to join. Mentions the default port if `addr` has another one.
 fn describe_failure(addr: &str, reason: &str) -> String {
     if [CONTROL_PORT, NodePorts::ALTERNATE.control].iter().any(|port| addr.ends_with(&format!(":{port}"))) {

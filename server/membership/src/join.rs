@@ -55,7 +55,10 @@ impl Swarm {
         if request.managers.is_empty() {
             return Err(SwarmError::Invalid("the manager's address is missing: use HOST:2377".into()));
         }
-        let managers: Vec<String> = request.managers.iter().map(|addr| with_default_port(addr)).collect();
+        let mut managers = Vec::new();
+        for addr in &request.managers {
+            managers.push(admission::find_port(with_default_port(addr), &token).await);
+        }
         if let Some(node) = expired {
             let identity =
                 admission::join(&managers, &token, &request.token, "", Some(&node.tls), JOIN_TIMEOUT).await?.identity;

@@ -12,7 +12,6 @@ use skep_manager_core::control::Command;
 use skep_model::Adoption;
 use skep_model::adoption::{AdoptedCopy, AdoptionPhase};
 use skep_model::port::{PortConfig, PublishMode};
-use skep_model::route::PROXY_PORTS;
 use skep_model::work::Progress;
 use skep_raft_store::Tables;
 
@@ -26,9 +25,31 @@ async fn read_request(
     name: String,
     body: &JsonBody,
 ) -> Result<AdoptionRequest, ApiError> {
-    let request: api::AdoptRequest = parse(body)?;
-    let ports = request.docker.hosts.values().flat_map(|host| &host.ports);
-    let ports = ports.map(|port| PortConfig { publish_mode: PublishMode::Ingress, ..port.clone() }).collect();
+    let mut request: api::AdoptRequest = parse(body)?;
+    let others = std::mem::take(&mut request.others);
+    let all = || others.iter().map(|other| &other.request).chain([&request]);
+    if all().any(|part| !part.others.is_empty()) {
+        return Err(ApiError::bad_request("only the first application of an adoption can have Others"));
+    }
+    let ports = all().flat_map(|part| part.docker.hosts.values()).flat_map(|host| &host.ports);
+    let ports = Vec::from_iter(ports.map(|port| PortConfig { publish_mode: PublishMode::Ingress, ..port.clone() }));
+
+    let mut first = read_application(state, caller, tables, name, request, ports.clone()).await?;
+    for api::OtherApplication { name, request } in others {
+        first.others.push(read_application(state, caller, tables, name, request, ports.clone()).await?);
+    }
+    Ok(first)
+}
+
+/// `ports` are those that Docker is going to close.
+async fn read_application(
+    state: &State,
+    caller: &Caller,
+    tables: &Tables,
+    name: String,
+    request: api::AdoptRequest,
+    ports: Vec<PortConfig>,
+) -> Result<AdoptionRequest, ApiError> {
     let mut deployment =
         read_deployment(state, caller, tables, name, request.deployment, crate::applications::Purpose::Adopt(ports))
             .await?;
@@ -50,6 +71,7 @@ async fn read_request(
         configs: request.configs.into_iter().map(config_spec).collect(),
         shared: request.shared,
         certificates: request.certificates,
+        others: Vec::new(),
     })
 }
 
@@ -59,6 +81,7 @@ fn describe_copies(tables: &Tables, copies: &[AdoptedCopy]) -> Vec<api::PlannedC
         node_id: copy.node.to_string(),
         node: tables.nodes.get(copy.node).map(|node| node.display_name()).unwrap_or_default(),
         source: copy.source.clone(),
+        services: copy.users.iter().map(|user| user.service.clone()).collect(),
     };
     copies.iter().map(describe).collect()
 }
@@ -72,7 +95,8 @@ pub(super) async fn plan(
     let tables = state.swarm.manager().await?.read().await?;
     let request = read_request(&state, &caller, &tables, name, &body).await?;
     let adoptions::AdoptionPlan { copies, warnings, deployed } = adoptions::dry_run(&tables, &request, now())?;
-    let forecasts = tokio::task::spawn_blocking(move || deployed.forecast()).await.map_err(ApiError::internal)?;
+    let forecast = move || Vec::from_iter(deployed.into_iter().flat_map(|one| one.forecast()));
+    let forecasts = tokio::task::spawn_blocking(forecast).await.map_err(ApiError::internal)?;
     let problems = forecasts.into_iter().map(|(name, forecast)| (name, forecast.problem));
     let problems = problems.filter(|(_, problem)| !problem.is_empty()).collect();
     Ok(Json(api::AdoptionPlan { copies: describe_copies(&tables, &copies), warnings, problems }))
@@ -102,22 +126,19 @@ pub(super) async fn list(state: State) -> Result<Json<Vec<api::Adoption>>, ApiEr
     let tables = state.swarm.manager().await?.read().await?;
     let mut all = Vec::new();
     for adoption in tables.adoptions.iter() {
-        let containers = adoption.docker.hosts.values().flat_map(|host| &host.containers).map(|it| it.id.clone());
-        let application = tables.applications.by_name(&adoption.application);
-        let mut ports = adoption.docker.hosts.values().flat_map(|host| &host.ports);
+        let mut applications = adoptions::applications_of(&tables, adoption);
         all.push(api::Adoption {
             id: adoption.id.to_string(),
             operation: skep_manager_core::operations::adoption_id(adoption).to_string(),
-            application: adoption.application.clone(),
+            applications: adoption.applications().cloned().collect(),
             phase: adoption.phase,
             blocker: adoption.blocker.clone(),
             error: adoption.error.clone(),
             stopped_at: adoption.stopped_at,
             downtime: adoption.downtime,
             copies: describe_copies(&tables, &adoption.copies),
-            parts: containers.chain(adoption.docker.services.iter().map(|it| it.id.clone())).collect(),
-            has_services: application.is_some_and(|found| services_of(&tables, found).next().is_some()),
-            has_proxy: ports.any(|port| PROXY_PORTS.contains(&port.published_port)),
+            parts: adoption.docker.ids().cloned().collect(),
+            has_services: applications.any(|found| services_of(&tables, found).next().is_some()),
             progress: progress(&state, &tables, adoption).await,
         });
     }

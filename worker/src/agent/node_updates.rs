@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_docker::Docker;
 use skep_engine::{ContainerState, Engine, LocalVolume};
 use skep_model::condition::Conditions;
 use skep_model::managed_volume::CopyId;
@@ -31,6 +32,8 @@ const CLOCK_INTERVAL: Duration = Duration::from_secs(300);
 const VOLUMES_LEN_MAX: usize = 128 << 10;
 /// Maximum encoded size of one volume in a node's description, excluding its names, in bytes.
 const VOLUME_LEN: usize = 40;
+/// Maximum number of Docker's containers in a node's description. Further ones are left out.
+const DOCKER_CONTAINERS_MAX: usize = 500;
 
 /// Collects the changes on this node that have to be reported to the manager.
 pub(super) struct NodeUpdates {
@@ -52,6 +55,7 @@ pub(super) struct NodeUpdates {
     firewall_problems: watch::Receiver<Vec<String>>,
     proxy_problem: watch::Receiver<Option<String>>,
     floating_ip_problem: watch::Receiver<Option<String>>,
+    running_in_docker: watch::Receiver<BTreeSet<String>>,
     is_shutting_down: watch::Receiver<bool>,
     /// The revision of the network state that both the overlay and the proxy have applied.
     applied_revision: watch::Receiver<u64>,
@@ -91,6 +95,7 @@ impl NodeUpdates {
             firewall_problems: config.engine.networks().firewall_problems(),
             proxy_problem,
             floating_ip_problem,
+            running_in_docker: watch_docker(config.description.has_docker),
             is_shutting_down: config.shutdown.is_given(),
             applied_revision,
             // `next` sets the period.
@@ -122,6 +127,7 @@ impl NodeUpdates {
         self.description.paused_tasks = tasks_with(&self.engine, is_paused);
         self.description.devices = self.engine.cdi_devices();
         self.description.closed_web_ports = self.engine.networks().closed_web_ports().map(str::to_owned);
+        self.description.running_in_docker.clone_from(&self.running_in_docker.borrow_and_update());
         self.description.open_routing = self.engine.networks().open_routing();
         self.description.is_shutting_down = *self.is_shutting_down.borrow_and_update();
         self.update_disk();
@@ -257,6 +263,7 @@ impl NodeUpdates {
                 Ok(()) = self.tls.changed() => Due::Description,
                 Ok(()) = self.unreachable.changed() => Due::Description,
                 Ok(()) = self.firewall_problems.changed() => Due::Description,
+                Ok(()) = self.running_in_docker.changed() => Due::Description,
                 Ok(()) = self.drivers.changed() => Due::Description,
                 released = self.volumes.next_released() => Due::Message(worker_message::Kind::VolumesReleased(released)),
                 requests = self.attachments.next_message() => Due::Message(worker_message::Kind::Attachments(requests)),
@@ -272,6 +279,22 @@ enum Due {
     Description,
     /// The description, but only if the host has changed.
     HostCheck,
+}
+
+/// Returns what a Docker on this host runs, so that the leader notices an old copy of an adopted application. The polls end with
+/// the receiver.
+fn watch_docker(has_docker: bool) -> watch::Receiver<BTreeSet<String>> {
+    let (sender, receiver) = watch::channel(BTreeSet::new());
+    tokio::spawn(async move {
+        while has_docker && !sender.is_closed() {
+            let asked = async { Docker::connect().await?.running().await };
+            let running = tokio::time::timeout(HOST_CHECK_INTERVAL, asked).await.ok().and_then(Result::ok);
+            let running = running.into_iter().flatten().take(DOCKER_CONTAINERS_MAX).collect();
+            sender.send_if_modified(|known| std::mem::replace(known, running) != *known);
+            tokio::time::sleep(HOST_CHECK_INTERVAL).await;
+        }
+    });
+    receiver
 }
 
 /// Returns the volumes that running containers other than tasks use, each with the name of one such container.

@@ -1,6 +1,6 @@
 //! Carries out a node's part in moving an application from Docker, or back to it (ADR 67).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::os::unix::net::UnixStream;
@@ -50,11 +50,19 @@ fn permanent(message: String) -> WorkError {
 
 impl Adopter {
     pub(super) async fn run(&self, context: &WorkContext, work: &AdoptionWork) -> Result<(), WorkError> {
-        let turn = {
-            let mut turns = self.turns.lock().expect("no thread panics while holding the lock");
-            turns.entry(work.application.clone()).or_default().clone()
-        };
-        let Some(_turn) = context.cancelled.run_until_cancelled(turn.lock()).await else { return Ok(()) };
+        let applications = BTreeSet::from_iter(work.others.iter().chain([&work.application]));
+        let mut held = Vec::new();
+        for &name in &applications {
+            let turn = self
+                .turns
+                .lock()
+                .expect("no thread panics while holding the lock")
+                .entry(name.clone())
+                .or_default()
+                .clone();
+            let Some(guard) = context.cancelled.run_until_cancelled(turn.lock_owned()).await else { return Ok(()) };
+            held.push(guard);
+        }
         let connect = async || Docker::connect().await.map_err(docker_error);
         match work.phase {
             AdoptionPhase::Copying => {
@@ -67,7 +75,7 @@ impl Adopter {
             AdoptionPhase::Finishing => finish(context, &connect().await?, work).await,
             AdoptionPhase::Checking => check(&connect().await?, work).await,
             AdoptionPhase::Removing => {
-                while runs_tasks(context, &work.application) && pause(context).await {}
+                while runs_tasks(context, &applications) && pause(context).await {}
                 Ok(())
             }
             AdoptionPhase::Returning => start(context, &connect().await?, work).await.map_err(docker_error),
@@ -144,13 +152,13 @@ async fn start(context: &WorkContext, docker: &Docker, work: &AdoptionWork) -> R
     of_containers
 }
 
-/// Returns whether one of this node's own containers belongs to the application, and runs.
-fn runs_tasks(context: &WorkContext, application: &str) -> bool {
+/// Returns whether one of this node's own containers belongs to one of the applications, and runs.
+fn runs_tasks(context: &WorkContext, applications: &BTreeSet<&String>) -> bool {
     context.engine.containers().list().iter().any(|container| {
         let labels = &container.config.labels;
         matches!(container.state, ContainerState::Running(_))
             && labels.contains_key(TASK_ID_LABEL)
-            && labels.get(NAMESPACE_LABEL).is_some_and(|name| name == application)
+            && labels.get(NAMESPACE_LABEL).is_some_and(|name| applications.contains(name))
     })
 }
 

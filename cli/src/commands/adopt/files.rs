@@ -15,6 +15,7 @@ use skep_compose::scope::{ComposeConversionSettings, DefaultRestartCondition};
 use skep_model::NodeId;
 
 use super::AdoptArgs;
+use super::selection::Selected;
 use crate::local_files::{LocalFiles, local_host, open_sources};
 
 /// The first line of a file that an adoption has written. Only such a file is ever replaced.
@@ -102,9 +103,10 @@ impl Files {
     pub(super) fn choose(
         args: &AdoptArgs,
         plan: &Plan<'_>,
-        workloads: &[Workload<'_>],
+        application: &Selected<'_>,
         local: Option<NodeId>,
     ) -> anyhow::Result<Self> {
+        let workloads = &application.workloads[..];
         let only = if let [only] = workloads { Some(only) } else { None };
         let is_local = workloads.iter().flat_map(Workload::hosts).all(|host| Some(host.node) == local);
         let is_stack = only.is_some_and(|workload| workload.kind == Kind::Stack);
@@ -117,8 +119,8 @@ impl Files {
                 if reader.env_files.is_empty() {
                     reader.env_files = workload.env_files().into_iter().filter(|file| file.is_file()).collect();
                 }
-            } else if args.names.len() == 1 {
-                paths = in_current_dir(args, &args.names[0]).unwrap_or_default();
+            } else if let Some(name) = &application.old_name {
+                paths = in_current_dir(args, name).unwrap_or_default();
             }
         }
 
@@ -149,7 +151,11 @@ impl Files {
         let path = match (&args.output, dir) {
             (Some(path), _) => std::path::absolute(path)?,
             (None, Some(dir)) => dir.join("compose.adopted.yaml"),
-            (None, None) => std::path::absolute(Path::new(&plan.application).join("compose.yaml"))?,
+            (None, None) => {
+                let usual = std::path::absolute(Path::new(&plan.application).join("compose.yaml"))?;
+                let is_free = NewFile::new(usual.clone(), String::new()).is_ok();
+                if is_free { usual } else { usual.with_file_name("compose.adopted.yaml") }
+            }
         };
         let local_dir = path.parent().filter(|_| is_local);
         let text = format!("{HEADER} It describes what Docker ran.\n{}", compose_file(plan, local_dir).to_yaml()?);
@@ -172,8 +178,13 @@ impl Files {
     /// Adds a file with the routes to the user's files. Without it, the next deployment would remove them.
     fn with_routes(mut self, reader: &Reader<'_>) -> anyhow::Result<Self> {
         let Some(proxy) = reader.plan.replaced else { return Ok(self) };
-        let replaced =
-            Vec::from_iter(Some(proxy.key.clone()).filter(|key| self.project.services.iter().any(|it| it.key == *key)));
+        // Another application may have a service with the proxy's key.
+        let is_planned = |key: &String| reader.plan.services.iter().any(|service| service.member.key == *key);
+        let is_proxy = |key: &String| !is_planned(key) && self.project.services.iter().any(|it| it.key == *key);
+        let replaced = Vec::from_iter(Some(proxy.key.clone()).filter(is_proxy));
+        if replaced.is_empty() && reader.plan.services.iter().all(|service| service.spec.routes.is_empty()) {
+            return Ok(self);
+        }
         let text = compose_file(reader.plan, None).routes_to_yaml(&replaced)?;
         let automatic = self.project.dir.join("compose.override.yaml");
         let is_free = self.paths.len() == 1 && !self.is_stack && NewFile::new(automatic.clone(), String::new()).is_ok();
@@ -219,10 +230,7 @@ impl Files {
             Some(_) => format!("skep up -p {name}"),
             None => format!("skep up -p {name}{}", files.map(|file| format!(" -f {file}")).collect::<String>()),
         };
-        format!(
-            "To deploy changes, run '{command}' in {}.\nTo go back to Docker, run 'skep adopt --undo -p {name}'.",
-            dir.display()
-        )
+        format!("To deploy changes of {name}, run '{command}' in {}.", dir.display())
     }
 }
 

@@ -1,6 +1,6 @@
 //! `skep adopt` without a name: lists what Docker has, and what each thing would need.
 
-use skep_adoption::{Fleet, Member, Plan, Workload, traefik};
+use skep_adoption::{Fleet, Member, Plan, Switch, Workload, traefik};
 use skep_api_types::adoption::Adoption;
 use skep_api_types::system::Info;
 use skep_model::adoption::{AdoptionPhase, SourceKind};
@@ -73,11 +73,11 @@ pub(super) async fn print(client: &Client, format: &OutputArg) -> anyhow::Result
 
     let describe = |adoption: &Adoption| {
         let text = adoption.error.clone().or_else(|| Some(adoption.blocker.clone()).filter(|text| !text.is_empty()))?;
-        Some(format!("{} ({}): {text}", adoption.application, watch::state(adoption.phase)))
+        Some(format!("{} ({}): {text}", adoption.applications.join(", "), watch::state(adoption.phase)))
     };
     print_section("Problems of earlier moves:", adoptions.iter().filter_map(describe))?;
     if !rows.is_empty() {
-        print_prose("\n'skep adopt NAME' shows the plan, and asks before it changes anything.")
+        print_prose("\n'skep adopt NAME…' and 'skep adopt --all' show the plan, and ask before they change anything.")
     } else {
         Ok(())
     }
@@ -85,7 +85,7 @@ pub(super) async fn print(client: &Client, format: &OutputArg) -> anyhow::Result
 
 /// Returns a summary of what a workload has, and the reasons why it cannot move.
 fn needs(fleet: &Fleet, workload: &Workload<'_>, members: &[&Member<'_>]) -> (String, Vec<String>) {
-    let plan = Plan::new(fleet, &workload.name, members, None);
+    let plan = Plan::new(fleet, &workload.name, members, &Switch::default());
     let mut data: Vec<_> = plan
         .sources()
         .into_iter()
@@ -105,7 +105,7 @@ fn needs(fleet: &Fleet, workload: &Workload<'_>, members: &[&Member<'_>]) -> (St
     let mut parts: Vec<String> =
         counted.map(|(count, what)| format!("{count} {what}{}", if count == 1 { "" } else { "s" })).collect();
     if members.iter().any(|member| traefik::has_labels(member)) {
-        parts.push("Traefik's labels (--routes)".to_owned());
+        parts.push("Traefik's labels".to_owned());
     }
     (parts.join(", "), plan.remarks.blockers)
 }

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use anyhow::bail;
-use skep_adoption::Plan;
-use skep_api_types::adoption::{AdoptRequest, AdoptionPlan};
+use anyhow::ensure;
+use skep_adoption::{Member, Plan};
+use skep_api_types::adoption::{AdoptRequest, AdoptionPlan, PlannedCopy};
 use skep_api_types::docker::{Details, DetailsRequest};
 use skep_model::NodeId;
 use skep_model::list::shortened;
@@ -18,12 +18,19 @@ use crate::output::{bytes, escape_controls, hang, print_line, terminal_width};
 
 const WIDTH_MAX: usize = 120;
 
-pub(super) fn require_no_blockers(plan: &Plan<'_>, survey: &Survey) -> anyhow::Result<()> {
-    if plan.remarks.blockers.is_empty() {
-        return Ok(());
+pub(super) fn require_no_blockers<'a>(
+    plans: impl Iterator<Item = &'a Plan<'a>>,
+    survey: &Survey,
+) -> anyhow::Result<()> {
+    let plans = Vec::from_iter(plans);
+    let mut lines = String::new();
+    for plan in &plans {
+        let prefix = if plans.len() > 1 { format!("{}: ", plan.application) } else { String::new() };
+        lines.extend(plan.remarks.blockers.iter().map(|text| format!("\n- {prefix}{}", escape_controls(text))));
     }
-    let lines: String = plan.remarks.blockers.iter().map(|text| format!("\n- {}", escape_controls(text))).collect();
-    bail!("cannot adopt {}, and nothing was changed:{lines}{}", plan.application, survey.gaps())
+    let names = plans.iter().map(|plan| plan.application.as_str()).collect::<Vec<_>>().join(", ");
+    ensure!(lines.is_empty(), "cannot adopt {names}, and nothing was changed:{lines}{}", survey.gaps());
+    Ok(())
 }
 
 /// Prints a heading with a list, unless that is empty.
@@ -35,12 +42,16 @@ pub(super) fn print_section(heading: &str, items: impl IntoIterator<Item = Strin
 }
 
 /// Asks each node for the sizes of its data, and for the files that its containers have written.
-async fn details(client: &Client, plan: &Plan<'_>, effect: &AdoptionPlan) -> anyhow::Result<BTreeMap<NodeId, Details>> {
+async fn details(
+    client: &Client,
+    plan: &Plan<'_>,
+    copies: &[&PlannedCopy],
+) -> anyhow::Result<BTreeMap<NodeId, Details>> {
     let mut requests: BTreeMap<NodeId, DetailsRequest> = BTreeMap::new();
     for replica in plan.services.iter().flat_map(|service| &service.member.replicas) {
         requests.entry(replica.host.node).or_default().containers.insert(replica.container.id.clone());
     }
-    for copy in &effect.copies {
+    for copy in copies {
         requests.entry(copy.node_id.parse()?).or_default().directories.insert(copy.source.clone());
     }
     let ask = async |(node, request): (&NodeId, &DetailsRequest)| {
@@ -55,12 +66,15 @@ fn list(paths: &[PathBuf]) -> String {
 
 pub(super) async fn print_plan(
     client: &Client,
-    plan: &mut Plan<'_>,
+    plan: &Plan<'_>,
     files: &Files,
     request: &AdoptRequest,
     effect: &AdoptionPlan,
 ) -> anyhow::Result<()> {
-    let details = details(client, plan, effect).await?;
+    let is_own =
+        |copy: &&PlannedCopy| files.project.services.iter().any(|service| copy.services.contains(&service.spec.name));
+    let copies = Vec::from_iter(effect.copies.iter().filter(is_own));
+    let details = details(client, plan, &copies).await?;
     let verb = if files.new.is_some() && files.paths.len() == 1 { "a new file, " } else { "" };
     print_line(&escape_controls(&format!("Skep would run {} from {verb}{}.", plan.application, list(&files.paths))))?;
     if files.rejected.is_empty() {
@@ -97,7 +111,7 @@ pub(super) async fn print_plan(
     });
     print_section("Services:", services)?;
 
-    let copies = effect.copies.iter().map(|copy| {
+    let copies = copies.iter().map(|copy| {
         let size = copy.node_id.parse().ok().and_then(|node: NodeId| details.get(&node)?.sizes.get(&copy.source));
         let size = size.map(|size| format!(", {}", bytes(*size))).unwrap_or_default();
         format!("volume {} on {}{size}", copy.volume, copy.node)
@@ -126,10 +140,17 @@ pub(super) async fn print_plan(
     }
     print_section("Files outside of volumes, which stay behind in Docker's containers:", written)?;
 
-    if let Some(proxy) = plan.replaced.filter(|proxy| proxy.is_running()) {
-        plan.remarks.warn(format!("Docker's {} stops, and Skep's proxy takes ports 80 and 443", proxy.key));
-    }
-    effect.warnings.iter().for_each(|warning| plan.remarks.warn(warning.clone()));
     print_section("Note:", plan.remarks.warnings.clone())?;
+    print_line("")
+}
+
+/// Prints what concerns all applications. `replaced` is the proxy that routes replace.
+pub(super) fn print_notes(replaced: Option<&Member<'_>>, effect: &AdoptionPlan) -> anyhow::Result<()> {
+    let proxy = replaced.map(|proxy| format!("Docker's {} stops, and Skep's proxy takes ports 80 and 443", proxy.key));
+    let notes = Vec::from_iter(proxy.into_iter().chain(effect.warnings.iter().cloned()));
+    if notes.is_empty() {
+        return Ok(());
+    }
+    print_section("In the switch:", notes)?;
     print_line("")
 }

@@ -2,12 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::Context as _;
-use skep_adoption::traefik::{self, Traefik};
-use skep_adoption::{Fleet, Member, Plan, Workload};
+use anyhow::{Context as _, ensure};
+use skep_adoption::traefik::{self, ClusterSettings, Traefik};
+use skep_adoption::{Fleet, Member, Plan, Switch, Workload};
+use skep_api_types::dns::DnsStatus;
+use skep_api_types::route::RouteSettingsBody;
 use skep_model::SecretBytes;
+use skep_model::route::Route;
 
 use super::docker;
+use super::selection::Selected;
 use crate::client::Client;
 
 /// What routes need.
@@ -17,26 +21,52 @@ pub(super) struct Routes {
     pub(super) certificates: BTreeMap<String, SecretBytes>,
 }
 
+/// Returns the plans in the order of their deployment.
 pub(super) async fn plan<'a>(
     client: &Client,
     fleet: &'a Fleet,
-    name: &str,
-    members: &[&'a Member<'a>],
+    applications: &'a [Selected<'a>],
     everything: &'a [Workload<'a>],
     with_routes: bool,
-) -> anyhow::Result<(Plan<'a>, Routes)> {
+) -> anyhow::Result<Vec<(Plan<'a>, Routes)>> {
+    let members = |application: &'a Selected<'a>| application.workloads.iter().flat_map(|workload| &workload.members);
+    let plans = |switch: &Switch<'a>| {
+        let plan = |application: &'a Selected<'a>| {
+            Plan::new(fleet, &application.name, &Vec::from_iter(members(application)), switch)
+        };
+        Vec::from_iter(applications.iter().map(plan))
+    };
+    let mut switch = Switch { members: applications.iter().flat_map(members).collect(), replaced: None };
     let traefik = Traefik::find(everything);
-    if !with_routes {
-        let mut plan = Plan::new(fleet, name, members, None);
-        let moves_along =
-            traefik.is_ok_and(|traefik| members.iter().any(|member| member.ids() == traefik.member.ids()));
-        if !moves_along && members.iter().any(|member| traefik::has_labels(member)) {
-            plan.remarks.warn("Traefik cannot reach the application after the move: add --routes".to_owned());
-        }
-        return Ok((plan, Routes::default()));
+    if with_routes {
+        let traefik = traefik?;
+        switch.replaced = Some(traefik.member);
+        let mut plans = plans(&switch);
+        // Nothing is left of a stack that only has the proxy.
+        plans.retain(|plan| !plan.services.is_empty());
+        ensure!(!plans.is_empty(), "--routes replaces Traefik: name the applications behind it, or use --all");
+        return replace(client, traefik, plans).await;
     }
 
-    let mut traefik = traefik?;
+    let mut plans = plans(&switch);
+    if let Ok(traefik) = traefik {
+        let is_site = |member: &&Member<'_>| traefik::has_labels(member) && member.ids() != traefik.member.ids();
+        let mut sites = everything.iter().flat_map(|workload| &workload.members).filter(is_site);
+        if sites.any(|site| site.is_running() && switch.contains(site) != switch.contains(traefik.member)) {
+            let text =
+                "Traefik only reaches the sites that are on its side: adopt it together with all of them, or use --all";
+            plans[0].remarks.warn(text.to_owned());
+        }
+    }
+    Ok(plans.into_iter().map(|plan| (plan, Routes::default())).collect())
+}
+
+/// Gives the plans the routes of `traefik`.
+async fn replace<'a>(
+    client: &Client,
+    mut traefik: Traefik<'_>,
+    mut plans: Vec<Plan<'a>>,
+) -> anyhow::Result<Vec<(Plan<'a>, Routes)>> {
     let container = traefik.member.first();
     let read = async |path: &str| match container {
         Some(replica) => docker::files(client, replica.host.node, &replica.container.id, path).await,
@@ -49,24 +79,40 @@ pub(super) async fn plan<'a>(
         }
     }
     if let Some(path) = traefik.dynamic_path() {
-        anyhow::ensure!(
-            container.is_some(),
-            "cannot read Traefik's {path}, because it has no container: write x-routes yourself"
-        );
         for (file, content) in read(&path).await? {
             traefik.add_dynamic(&file, content.expose())?;
         }
     }
-    let mut plan = Plan::new(fleet, name, members, Some(traefik.member));
-    let mut routes = Routes { secrets: traefik.translate(&mut plan), certificates: BTreeMap::new() };
-
-    let secure = plan.services.iter().flat_map(|service| &service.spec.routes).filter(|route| !route.http_only);
-    let hosts: Vec<&str> = secure.map(|route| route.host.as_str()).collect();
+    let settings: RouteSettingsBody = client.get("/skep/v1/routes/settings").await?;
+    let cluster = ClusterSettings {
+        trusted_proxies: settings.trusted_proxies.iter().filter_map(|range| range.parse().ok()).collect(),
+        has_dns_provider: client.get::<DnsStatus>("/skep/v1/dns").await?.provider.is_some(),
+    };
+    let secrets = traefik.translate(&mut plans, &cluster);
+    let mut stores = Vec::new();
     for path in traefik.certificate_files() {
-        if let Some((_, content)) = read(&path).await?.pop_first() {
-            let found = traefik::certificates(content.expose(), &hosts);
-            routes.certificates.extend(found.with_context(|| format!("cannot read Traefik's {path}"))?);
-        }
+        stores.extend(read(&path).await?.pop_first().map(|(_, content)| (path, content)));
     }
-    Ok((plan, routes))
+
+    let mut planned = Vec::new();
+    for (plan, secrets) in plans.into_iter().zip(secrets) {
+        let secure = routes_of(&plan).filter(|route| !route.http_only);
+        let hosts = Vec::from_iter(secure.map(|route| route.host.as_str()));
+        let mut certificates = BTreeMap::new();
+        for (path, content) in &stores {
+            let found = traefik::certificates(content.expose(), &hosts);
+            certificates.extend(found.with_context(|| format!("cannot read Traefik's {path}"))?);
+        }
+        planned.push((plan, Routes { secrets, certificates }));
+    }
+
+    // The service of a forward authentication must exist before the routes that ask it.
+    let asked = planned.iter().flat_map(|(plan, _)| routes_of(plan)).filter_map(|route| route.forward_auth.as_ref());
+    let asked = Vec::from_iter(asked.map(|auth| auth.service.clone()));
+    planned.sort_by_key(|(plan, _)| !plan.services.iter().any(|service| asked.contains(&service.spec.name)));
+    Ok(planned)
+}
+
+fn routes_of<'p>(plan: &'p Plan<'_>) -> impl Iterator<Item = &'p Route> {
+    plan.services.iter().flat_map(|service| &service.spec.routes)
 }

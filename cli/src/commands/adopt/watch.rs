@@ -1,6 +1,8 @@
 //! Shows the progress of an adoption, and of its way back.
 
-use anyhow::{Context as _, bail};
+use std::collections::BTreeMap;
+
+use anyhow::{Context as _, bail, ensure};
 use hyper::Method;
 use skep_adoption::Workload;
 use skep_api_types::adoption::Adoption;
@@ -23,8 +25,8 @@ pub(super) async fn all(client: &Client) -> anyhow::Result<Vec<Adoption>> {
     client.get(PATH).await
 }
 
-async fn find(client: &Client, name: &str) -> anyhow::Result<Option<Adoption>> {
-    Ok(all(client).await?.into_iter().find(|adoption| adoption.application == name))
+fn find<'a>(adoptions: &'a [Adoption], name: &str) -> Option<&'a Adoption> {
+    adoptions.iter().find(|adoption| adoption.applications.iter().any(|application| application == name))
 }
 
 pub(super) const fn state(phase: AdoptionPhase) -> &'static str {
@@ -51,9 +53,9 @@ const fn activity(phase: AdoptionPhase) -> Option<&'static str> {
     })
 }
 
-/// Prints the steps of the operation `id`, which moves the application `name`. Returns the adoption once it has ended.
-async fn follow(client: &Client, name: &str, id: &str) -> anyhow::Result<Adoption> {
-    let mut view = release::ReleaseView::default();
+/// Prints the steps of the operation `id`. Returns the adoption once it has ended.
+async fn follow(client: &Client, id: &str) -> anyhow::Result<Adoption> {
+    let mut views: BTreeMap<String, release::ReleaseView> = BTreeMap::new();
     Watcher::of_final_operation(id)
         .run(async |display| {
             let adoption = all(client).await?.into_iter().find(|adoption| adoption.operation == id);
@@ -68,22 +70,29 @@ async fn follow(client: &Client, name: &str, id: &str) -> anyhow::Result<Adoptio
             if !adoption.blocker.is_empty() {
                 display.show("blocker", &format!("  waiting: {}", adoption.blocker));
             }
-            if adoption.phase == AdoptionPhase::Starting
-                && let Some(application) = client.find::<Application>(&application_path(name)).await?
-            {
-                view.show(client, display, &application, application.current).await;
+            for name in adoption.applications.iter().filter(|_| adoption.phase == AdoptionPhase::Starting) {
+                if let Some(application) = client.find::<Application>(&application_path(name)).await? {
+                    views
+                        .entry(name.clone())
+                        .or_default()
+                        .show(client, display, &application, application.current)
+                        .await;
+                }
             }
             Ok(None)
         })
         .await
 }
 
-/// Waits until Skep runs an application. Fails if it has gone back to Docker.
-pub(super) async fn until_adopted(client: &Client, name: &str, id: &str, wait: DetachArg) -> anyhow::Result<()> {
+/// Waits until Skep runs the applications. Fails if they have gone back to Docker, or have failed after clients were let in.
+pub(super) async fn until_adopted(client: &Client, id: &str, wait: DetachArg) -> anyhow::Result<()> {
     if wait.detach {
         return print_line(id);
     }
-    let adoption = follow(client, name, id).await?;
+    let adoption = follow(client, id).await?;
+    let names = adoption.applications.join(", ");
+    let (has, it, was) =
+        if adoption.applications.len() == 1 { ("has", "it", "It was") } else { ("have", "them", "They were") };
     if adoption.phase == AdoptionPhase::Returned {
         let cause = escape_controls(adoption.error.as_deref().unwrap_or("the move was cancelled"));
         let left = match (&adoption.copies[..], &adoption.error) {
@@ -91,30 +100,50 @@ pub(super) async fn until_adopted(client: &Client, name: &str, id: &str, wait: D
             (_, Some(_)) => " Whatever Skep's tasks have written is in 'skep volume trash'.",
             (_, None) => " Whatever Skep's tasks have written stays in Skep's volumes.",
         };
-        bail!("{name} has not moved: {cause}\nDocker has it again, on its own data.{left}");
+        bail!("{names} {has} not moved: {cause}\nDocker has {it} again, on its own data.{left}");
     }
-    print_line(&format!("Skep runs {name} now. It was away for {}.", format_duration(adoption.downtime.duration())))?;
-    crate::commands::up::addresses::print(client, name, &mut signal(SignalKind::interrupt())?).await.map(drop)
+    if let Some(error) = &adoption.error {
+        bail!(
+            "{names} {has} moved, but then: {}\nClients may have written in Skep, so nothing goes back by itself. See 'skep \
+             why'. 'skep adopt --undo -p {}' returns to Docker, and names the data that stays behind.",
+            escape_controls(error),
+            adoption.applications[0]
+        );
+    }
+    print_line(&format!("Skep runs {names} now. {was} away for {}.", format_duration(adoption.downtime.duration())))?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    for name in &adoption.applications {
+        crate::commands::up::addresses::print(client, name, &mut interrupt).await?;
+    }
+    Ok(())
 }
 
-/// Deals with an application that is moving or has moved. Returns false if a new adoption can begin.
-pub(super) async fn resume(client: &Client, name: &str, wait: DetachArg) -> anyhow::Result<bool> {
-    match find(client, name).await? {
-        Some(adoption) if !adoption.phase.has_ended() => until_adopted(client, name, &adoption.operation, wait).await?,
-        Some(adoption) if adoption.phase == AdoptionPhase::Adopted && adoption.has_services => {
-            print_prose(&format!("Skep already runs {name}. 'skep adopt --undo -p {name}' gives it back to Docker."))?;
-        }
-        Some(_) | None => return Ok(false),
+/// Deals with applications that are moving or have moved. Returns false if a new adoption can begin. No `names` means all.
+pub(super) async fn resume(client: &Client, names: &[String], wait: DetachArg) -> anyhow::Result<bool> {
+    let adoptions = all(client).await?;
+    let is_meant =
+        |adoption: &&Adoption| names.is_empty() || names.iter().any(|name| adoption.applications.contains(name));
+    if let Some(adoption) = adoptions.iter().filter(is_meant).find(|adoption| !adoption.phase.has_ended()) {
+        until_adopted(client, &adoption.operation, wait).await?;
+        return Ok(true);
     }
+    let runs =
+        |name: &String| find(&adoptions, name).is_some_and(|it| it.phase == AdoptionPhase::Adopted && it.has_services);
+    let Some(first) = names.first().filter(|_| names.iter().all(runs)) else { return Ok(false) };
+    let names = names.join(", ");
+    print_prose(&format!("Skep already runs {names}. 'skep adopt --undo -p {first}' gives it back to Docker."))?;
     Ok(true)
 }
 
 /// Fails if Docker still has the workloads as an adoption has left them. Another one would forget how they ran.
-pub(super) async fn require_not_adopted(client: &Client, name: &str, workloads: &[Workload<'_>]) -> anyhow::Result<()> {
-    let Some(adoption) = find(client, name).await?.filter(|it| it.phase == AdoptionPhase::Adopted) else {
-        return Ok(());
-    };
-    let mut ids = workloads.iter().flat_map(|workload| &workload.members).flat_map(|member| member.ids());
+pub(super) fn require_not_adopted(
+    adoptions: &[Adoption],
+    name: &str,
+    workloads: &[Workload<'_>],
+) -> anyhow::Result<()> {
+    let Some(adoption) = find(adoptions, name).filter(|it| it.phase == AdoptionPhase::Adopted) else { return Ok(()) };
+    ensure!(!adoption.has_services, "Skep already runs {name}: leave it out");
+    let mut ids = workloads.iter().flat_map(Workload::ids);
     if ids.any(|id| adoption.parts.contains(id)) {
         bail!(
             "{name} was adopted, and then removed from Skep. 'skep up' starts it on Skep's data, and 'skep adopt --undo \
@@ -124,6 +153,15 @@ pub(super) async fn require_not_adopted(client: &Client, name: &str, workloads: 
     Ok(())
 }
 
+async fn has_routes(client: &Client, applications: &[String]) -> anyhow::Result<bool> {
+    for name in applications {
+        if deployment::services(client, name).await?.iter().any(|service| !service.spec.routes.is_empty()) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 pub(super) async fn undo(
     client: &Client,
     name: &str,
@@ -131,15 +169,18 @@ pub(super) async fn undo(
     is_dry_run: bool,
     wait: DetachArg,
 ) -> anyhow::Result<()> {
+    let adoptions = all(client).await?;
     let adoption =
-        find(client, name).await?.with_context(|| format!("{name} was not adopted from Docker: see 'skep adopt'"))?;
+        find(&adoptions, name).with_context(|| format!("{name} was not adopted from Docker: see 'skep adopt'"))?;
+    let names = adoption.applications.join(", ");
+    let pronoun = if adoption.applications.len() == 1 { "it" } else { "them" };
     let mut volumes: Vec<&str> = adoption.copies.iter().map(|copy| copy.volume.as_str()).collect();
     volumes.sort_unstable();
     volumes.dedup();
     match adoption.phase {
-        AdoptionPhase::Returned => return print_line(&format!("Docker already has {name}.")),
+        AdoptionPhase::Returned => return print_line(&format!("Docker already has {names}.")),
         AdoptionPhase::Starting | AdoptionPhase::Adopted => {
-            let mut text = format!("This removes {name} from Skep, and starts it in Docker.");
+            let mut text = format!("This removes {names} from Skep, and starts {pronoun} in Docker.");
             if !volumes.is_empty() {
                 text += &format!(
                     "\nDocker has the data of {} ({}). All later writes stay behind in Skep's volumes: {}.",
@@ -148,15 +189,7 @@ pub(super) async fn undo(
                     volumes.join(", ")
                 );
             }
-            if deployment::services(client, name).await?.iter().any(|service| !service.spec.routes.is_empty()) {
-                let others = all(client).await?;
-                let mut holders = others.iter().filter(|it| it.has_proxy && it.phase == AdoptionPhase::Adopted);
-                if let Some(holder) = holders.find(|it| it.application != name) {
-                    text += &format!(
-                        "\nIts site is away until you also undo {}, which starts Docker's proxy.",
-                        holder.application
-                    );
-                }
+            if has_routes(client, &adoption.applications).await? {
                 text += "\nIf 'skep adopt --routes' has written a compose.override.yaml, delete it afterwards.";
             }
             if is_confirmed || is_dry_run {
@@ -174,7 +207,7 @@ pub(super) async fn undo(
     if wait.detach {
         return print_line(id);
     }
-    let ended = follow(client, name, id).await?;
+    let ended = follow(client, id).await?;
     match (
         ended.phase,
         ended.error.filter(|error| adoption.phase == AdoptionPhase::Adopted || Some(error) != adoption.error.as_ref()),
@@ -189,6 +222,6 @@ pub(super) async fn undo(
         (_, None) if ended.parts.is_empty() => {
             print_prose(&format!("Skep has stopped {name}. Start it with 'docker compose up'."))
         }
-        (_, None) => print_line(&format!("Docker runs {name} again.")),
+        (_, None) => print_line(&format!("Docker runs {names} again.")),
     }
 }

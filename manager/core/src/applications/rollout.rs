@@ -41,7 +41,7 @@ const MONITORING_WINDOWS_MAX: usize = 4;
 /// Returns the state of each service of an application.
 #[must_use]
 pub fn progress(tables: &Tables, application: &Application, now: Timestamp) -> Vec<(Arc<Service>, ServiceProgress)> {
-    let is_adopted = tables.adoptions.by_name(&application.name).is_some_and(|adoption| !adoption.phase.has_ended());
+    let is_adopted = tables.adoption_of(&application.name).is_some_and(|adoption| !adoption.phase.has_ended());
     let novelty = if is_adopted || application.test_run().is_some() { Novelty::Data } else { Novelty::Spec };
     let assess = |service: &Arc<Service>| {
         readiness::assess_slots(tables, service, None, novelty, now, application.meta.spec_version)

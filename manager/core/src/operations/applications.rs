@@ -189,7 +189,7 @@ fn of_adoption(tables: &Tables, adoption: &Adoption) -> Option<Operation> {
         AdoptionPhase::Returning => "starting Docker's containers",
         AdoptionPhase::Adopted | AdoptionPhase::Returned => return None,
     };
-    let name = &adoption.application;
+    let name = adoption.title();
     let title = if adoption.is_undoing { format!("return of {name} to Docker") } else { format!("adoption of {name}") };
     let subject = ObjectKey::Adoption(adoption.id);
     let mut header =
@@ -205,9 +205,8 @@ fn of_adoption(tables: &Tables, adoption: &Adoption) -> Option<Operation> {
             .keys()
             .flat_map(|&id| [(Resource::Node(id), Shared), (Resource::Destination(id), Shared)]),
     );
-    header.claims.extend(
-        tables.applications.by_name(name).map(|application| (Resource::Application(application.id), Exclusive)),
-    );
+    let applications = adoption.applications().filter_map(|name| tables.applications.by_name(name));
+    header.claims.extend(applications.map(|application| (Resource::Application(application.id), Exclusive)));
     if adoption.phase <= AdoptionPhase::Finishing {
         header.claims.extend(
             adoption.copies.iter().map(|copy| (Resource::Volume(ManagedVolumeId::of(&copy.volume)), Exclusive)),

@@ -164,8 +164,10 @@ impl Audience {
             Object::ManagedVolume(volume) => self.assigned.extend(volume.copies.iter().map(|copy| copy.node)),
             Object::Adoption(adoption) => {
                 self.assigned.extend(adoption.docker.hosts.keys());
-                let owner = tables.applications.by_name(&adoption.application).map(|application| application.owner());
-                for service in owner.into_iter().flat_map(|owner| tables.services.find(Key::Owner(owner))) {
+                let applications = adoption.applications().filter_map(|name| tables.applications.by_name(name));
+                for service in
+                    applications.flat_map(|application| tables.services.find(Key::Owner(application.owner())))
+                {
                     tables.tasks_of_service(service.id).for_each(|task| self.add_task(task));
                 }
             }

@@ -392,7 +392,7 @@ fn ingress_ports(service: &Service) -> Vec<PortConfig> {
 fn task_object(tables: &Tables, task: &Task, networks: &BTreeSet<NetworkId>) -> Option<OverlayTask> {
     let node = task.node_id.filter(|_| !task.status.state.is_terminal())?;
     // Published ports and routes reach a task at its address in the ingress network.
-    let adoption = tables.application(task.owner).and_then(|application| tables.adoptions.by_name(&application.name));
+    let adoption = tables.adoption_of_owner(task.owner);
     let closed =
         adoption.filter(|adoption| adoption.is_closed()).and_then(|_| allocator::ingress(tables)).map(|it| it.id);
     let joined =

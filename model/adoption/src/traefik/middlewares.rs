@@ -1,13 +1,14 @@
 //! Turns Traefik's middlewares into the settings of a route.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, bail, ensure};
 use regex::Regex;
 use skep_model::SecretBytes;
-use skep_model::route::{Route, RouteSecret, parse_users};
+use skep_model::route::{ForwardAuth, Route, RouteSecret, parse_users};
 use skep_model::units::ByteSize;
 
+use super::join_errors;
 use super::settings::Settings;
 
 /// The limit for chains in chains.
@@ -16,18 +17,25 @@ const DEPTH_MAX: usize = 8;
 const PROBES: [&str; 2] = ["/", "/some/path?key=value"];
 
 /// The middlewares that labels and files define.
-pub(super) struct Middlewares {
+pub(super) struct Middlewares<'s> {
     application: String,
+    /// The services that each host name stands for in Docker.
+    services: &'s BTreeMap<String, BTreeSet<String>>,
     defined: BTreeMap<String, Settings>,
     /// The users of the routes with basic authentication, by the name of their secret.
     pub(super) secrets: BTreeMap<String, SecretBytes>,
 }
 
-impl Middlewares {
-    pub(super) fn new<'a>(application: &str, labels: impl Iterator<Item = &'a Settings>, files: &Settings) -> Self {
+impl<'s> Middlewares<'s> {
+    pub(super) fn new<'a>(
+        application: &str,
+        labels: impl Iterator<Item = &'a Settings>,
+        files: &Settings,
+        services: &'s BTreeMap<String, BTreeSet<String>>,
+    ) -> Self {
         let in_files = files.groups("http.middlewares").into_iter().map(|(name, settings)| (name + "@file", settings));
         let defined = labels.flat_map(|labels| labels.groups("http.middlewares")).chain(in_files).collect();
-        Self { application: application.to_owned(), defined, secrets: BTreeMap::new() }
+        Self { application: application.to_owned(), services, defined, secrets: BTreeMap::new() }
     }
 
     /// Returns the middlewares with these names, and those in their chains.
@@ -58,6 +66,7 @@ impl Middlewares {
         names: &[String],
         addresses: &[(String, String)],
     ) -> anyhow::Result<Option<Route>> {
+        let mut errors = Vec::new();
         for (name, settings) in self.resolve(names, 0)? {
             let context = || format!("middleware {name}");
             if settings.get("redirectscheme.scheme") == Some("https") {
@@ -69,15 +78,31 @@ impl Middlewares {
                 if let Some(target) = redirect(pattern, replacement, &route, addresses).with_context(context)? {
                     let redirect =
                         Route { redirect: target, http_only: route.http_only, ..Route::at(&route.address()) };
+                    join_errors(errors)?;
                     return Ok(Some(redirect).filter(|redirect| redirect.redirect != redirect.host));
                 }
             } else {
                 for (key, value) in settings.entries() {
-                    self.set(&mut route, &name, &settings, key, value).with_context(context)?;
+                    errors.extend(self.set(&mut route, &name, &settings, key, value).with_context(context).err());
                 }
             }
         }
+        join_errors(errors)?;
         Ok(Some(route))
+    }
+
+    /// Returns the check for the URL of a service that moves, too.
+    fn forward_auth(&self, url: &str, headers: Vec<String>) -> anyhow::Result<ForwardAuth> {
+        let rest = url.strip_prefix("http://").context("its address must begin with http://")?;
+        let (authority, path) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+        let (host, port) = authority.split_once(':').unwrap_or((authority, "80"));
+        let service = match Vec::from_iter(self.services.get(&host.to_lowercase()).into_iter().flatten())[..] {
+            [only] => only.clone(),
+            [] => bail!("its address is not that of an adopted service"),
+            _ => bail!("several services have the name {host}"),
+        };
+        let path = if path.starts_with('?') { format!("/{path}") } else { path.to_owned() };
+        Ok(ForwardAuth { service, port: port.parse().context("invalid port")?, path, headers })
     }
 
     fn set(&mut self, route: &mut Route, name: &str, all: &Settings, key: &str, value: &str) -> anyhow::Result<()> {
@@ -93,6 +118,13 @@ impl Middlewares {
                 self.secrets.insert(secret.clone(), SecretBytes::new(users.into_bytes()));
                 route.basic_auth = Some(RouteSecret { name: secret, id: None });
             }
+            "forwardauth.address" => {
+                ensure!(route.forward_auth.is_none(), "a route can only ask one service");
+                route.forward_auth = Some(self.forward_auth(value, all.list("forwardauth.authresponseheaders"))?);
+            }
+            // The route passes a client's own `X-Forwarded-…` headers on only from a trusted proxy.
+            "forwardauth.trustforwardheader" | "forwardauth.maxresponsebodysize" => {}
+            _ if key.split('[').next() == Some("forwardauth.authresponseheaders") => {}
             "ipallowlist.sourcerange" | "ipwhitelist.sourcerange" => {
                 ensure!(route.allow.is_empty() && !all.list(key).is_empty(), "a route can only have one allowlist");
                 route.allow = all

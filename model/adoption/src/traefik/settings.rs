@@ -16,12 +16,9 @@ impl Settings {
         Self(own.collect())
     }
 
-    /// Reads `--key=value`, `--key value` and `TRAEFIK_KEY=value`.
+    /// Reads `--key=value` and `--key value`. As in Traefik, `TRAEFIK_KEY=value` only counts without any of these.
     pub(super) fn of_command(args: &[String], env: &[String]) -> Self {
         let mut all = BTreeMap::new();
-        for (name, value) in env.iter().filter_map(|variable| variable.strip_prefix("TRAEFIK_")?.split_once('=')) {
-            all.insert(name.replace('_', ".").to_lowercase(), value.to_owned());
-        }
         let mut args = args.iter().peekable();
         while let Some(arg) = args.next() {
             let Some(flag) = arg.strip_prefix("--") else { continue };
@@ -30,6 +27,10 @@ impl Settings {
                 None => (flag, args.next_if(|next| !next.starts_with('-')).map_or("true", String::as_str)),
             };
             all.insert(key.to_lowercase(), value.to_owned());
+        }
+        if all.is_empty() {
+            let variables = env.iter().filter_map(|variable| variable.strip_prefix("TRAEFIK_")?.split_once('='));
+            all.extend(variables.map(|(name, value)| (name.replace('_', ".").to_lowercase(), value.to_owned())));
         }
         Self(all)
     }

@@ -13,8 +13,8 @@ use skep_model::task::Slot;
 use skep_model::units::Nanos;
 use skep_model::user::Principal;
 use skep_model::{
-    Adoption, AdoptionId, Meta, NodeId, NodeState, ObjectKey, SecretBytes, ServiceMode, ServiceSpec, Timestamp,
-    encoding,
+    Adoption, AdoptionId, ClusterVersion, Meta, NodeId, NodeState, ObjectKey, SecretBytes, ServiceMode, ServiceSpec,
+    Timestamp, encoding,
 };
 use skep_tables::{Key, Tables};
 
@@ -31,8 +31,8 @@ use crate::queries::releases::services_of;
 pub struct AdoptionPlan {
     pub copies: Vec<AdoptedCopy>,
     pub warnings: Vec<String>,
-    /// The cluster right after the deployment.
-    pub deployed: DryRun,
+    /// The cluster right after the deployment of each application.
+    pub deployed: Vec<DryRun>,
 }
 
 fn conflict(message: String) -> ControlError {
@@ -41,7 +41,7 @@ fn conflict(message: String) -> ControlError {
 
 /// Fails while an application moves between Docker and the cluster.
 fn require_none_running(tables: &Tables, name: &str) -> Result<(), ControlError> {
-    match tables.adoptions.by_name(name).filter(|adoption| !adoption.phase.has_ended()) {
+    match tables.adoption_of(name).filter(|adoption| !adoption.phase.has_ended()) {
         Some(_) => Err(conflict(format!("{name} is moving between Docker and Skep: see 'skep adopt'"))),
         None => Ok(()),
     }
@@ -62,17 +62,20 @@ pub fn dry_run(tables: &Tables, request: &AdoptionRequest, now: Timestamp) -> Re
 pub(crate) fn start(draft: &mut Draft<'_>, id: AdoptionId, request: &AdoptionRequest) -> Result<Outcome, ControlError> {
     let request = &with_files_nodes(request);
     let AdoptionPlan { copies, .. } = add_copies(draft, request)?;
-    let name = &request.deployment.application;
-    if let Some(earlier) = draft.tables().adoptions.by_name(name) {
-        draft.delete(ObjectKey::Adoption(earlier.id))?;
+    for part in request.parts() {
+        if let Some(earlier) = draft.tables().adoption_of(&part.deployment.application) {
+            draft.delete(ObjectKey::Adoption(earlier.id))?;
+        }
     }
     let adoption = Adoption {
         id,
         meta: Meta::default(),
-        application: name.clone(),
+        application: request.deployment.application.clone(),
+        others: request.others.iter().map(|other| other.deployment.application.clone()).collect(),
+        waiting_services: BTreeSet::new(),
         phase: AdoptionPhase::Copying,
         since: draft.now(),
-        docker: request.docker.clone(),
+        docker: request.all_of_docker(),
         copies,
         request: SecretBytes::new(encoding::encode(request)),
         steps: BTreeMap::new(),
@@ -88,10 +91,11 @@ pub(crate) fn start(draft: &mut Draft<'_>, id: AdoptionId, request: &AdoptionReq
     Ok(Outcome::Created(id.to_string()))
 }
 
-/// Lets Docker run an application again. Does nothing if it is on its way there. The outcome is the ID of the operation.
+/// Lets Docker run an application again, with all that have moved together with it. Does nothing if it is on its way there.
+/// The outcome is the ID of the operation.
 pub(crate) fn undo(draft: &mut Draft<'_>, name: &str) -> Result<Outcome, ControlError> {
     let unknown = || ControlError::invalid(format!("{name} was not adopted from Docker: see 'skep adopt'"));
-    let mut adoption = Adoption::clone(draft.tables().adoptions.by_name(name).ok_or_else(unknown)?);
+    let mut adoption = Adoption::clone(draft.tables().adoption_of(name).ok_or_else(unknown)?);
     match adoption.phase {
         AdoptionPhase::Copying | AdoptionPhase::Stopping | AdoptionPhase::Finishing | AdoptionPhase::Starting => {
             go_back(draft, adoption.clone(), None)?;
@@ -109,13 +113,13 @@ pub(crate) fn undo(draft: &mut Draft<'_>, name: &str) -> Result<Outcome, Control
 
 /// Fails if a service of another application has a port that Docker needs again.
 fn require_free_ports(tables: &Tables, adoption: &Adoption) -> Result<(), ControlError> {
-    let owner = tables.applications.by_name(&adoption.application).map(|application| application.owner());
+    let owners = Vec::from_iter(super::applications_of(tables, adoption).map(|application| application.owner()));
     for port in adoption.docker.hosts.values().flat_map(|host| &host.ports) {
         let has_it = |spec: &ServiceSpec| {
             spec.ingress_ports().any(|other| other.conflicts_with(port))
                 || !spec.routes.is_empty() && PROXY_PORTS.contains(&port.published_port)
         };
-        let mut others = tables.services.iter().filter(|service| !service.removed && Some(service.owner) != owner);
+        let mut others = tables.services.iter().filter(|service| !service.removed && !owners.contains(&service.owner));
         if let Some(other) = others.find(|service| has_it(&service.spec)) {
             return Err(conflict(format!(
                 "Docker needs port {} again, but Skep's service {} has it: first give that back to Docker, or remove it",
@@ -127,49 +131,84 @@ fn require_free_ports(tables: &Tables, adoption: &Adoption) -> Result<(), Contro
 }
 
 fn check_start(tables: &Tables, request: &AdoptionRequest) -> Result<(), ControlError> {
-    let name = &request.deployment.application;
-    require_none_running(tables, name)?;
-    if tables.applications.by_name(name).is_some_and(|found| services_of(tables, found).next().is_some()) {
-        return Err(conflict(format!(
-            "Skep already runs {name}: remove it with 'skep down -p {name}', or choose another name with --project-name"
-        )));
+    let version = tables.require_version(ClusterVersion::COMPOSE_CONTAINERS, "an adoption");
+    version.map_err(|error| ControlError::invalid(error.to_string()))?;
+    let mut names = BTreeSet::new();
+    for name in request.parts().map(|part| &part.deployment.application) {
+        if !names.insert(name) {
+            return Err(ControlError::invalid(format!("two applications have the name {name}")));
+        }
+        require_none_running(tables, name)?;
+        if tables.applications.by_name(name).is_some_and(|found| services_of(tables, found).next().is_some()) {
+            return Err(conflict(format!(
+                "Skep already runs {name}: remove it with 'skep down -p {name}', or choose another name with --project-name"
+            )));
+        }
     }
-    for id in request.docker.hosts.keys() {
+
+    let docker = request.all_of_docker();
+    for id in docker.hosts.keys() {
         let node = tables.nodes.get(*id).ok_or_else(|| ControlError::not_found("node", id))?;
         if node.status.state == NodeState::Down {
             return Err(ControlError::invalid(format!("node {} is down", node.display_name())));
         }
     }
-    let parts = |docker: &skep_model::adoption::DockerParts| -> Vec<String> {
-        let containers = docker.hosts.values().flat_map(|host| &host.containers).map(|container| container.id.clone());
-        containers.chain(docker.services.iter().map(|service| service.id.clone())).collect()
-    };
-    let wanted = parts(&request.docker);
-    for other in tables
-        .adoptions
-        .iter()
-        .filter(|adoption| adoption.application != *name && adoption.phase != AdoptionPhase::Returned)
-    {
-        if parts(&other.docker).iter().any(|id| wanted.contains(id)) {
-            let other = &other.application;
-            return Err(conflict(format!("a part of it was adopted as {other}: see 'skep adopt --undo -p {other}'")));
+
+    // The new record replaces those with the same names, so it must not take the way back from another application.
+    let wanted = BTreeSet::from_iter(docker.ids());
+    for other in tables.adoptions.iter().filter(|adoption| adoption.phase != AdoptionPhase::Returned) {
+        let Some(kept) = other.applications().find(|name| !names.contains(name)) else { continue };
+        if let Some(name) = other.applications().find(|name| names.contains(name)) {
+            return Err(conflict(format!(
+                "{name} was adopted together with {kept}: choose another name with --project-name"
+            )));
+        }
+        if other.docker.ids().any(|id| wanted.contains(id)) {
+            return Err(conflict(format!("a part of it was adopted as {kept}: see 'skep adopt --undo -p {kept}'")));
         }
     }
     Ok(())
 }
 
+/// Deploys all applications in a copy of the cluster's state.
+fn try_deployments(mut trial: Draft<'_>, request: &AdoptionRequest) -> Result<Vec<DryRun>, ControlError> {
+    let mut all = Vec::new();
+    for part in request.parts() {
+        takeover::prepare(&mut trial, part)?;
+        all.push(applications::dry_run(trial.tables(), Principal::Root, &part.deployment, trial.now())?);
+        takeover::deploy(&mut trial, &part.deployment)?;
+    }
+    Ok(all)
+}
+
 /// Adds an incomplete copy for each directory that becomes a volume, and tries the rest of the adoption out.
 fn add_copies(draft: &mut Draft<'_>, request: &AdoptionRequest) -> Result<AdoptionPlan, ControlError> {
     check_start(draft.tables(), request)?;
-    let now = draft.now();
-    let try_deployment = |trial: &mut Draft<'_>| {
-        takeover::prepare(trial, request)?;
-        applications::dry_run(trial.tables(), Principal::Root, &request.deployment, now)
-    };
 
     // Only the deployment knows the names of its volumes.
-    let DryRun { after: specs, tables: deployed_tables, .. } = try_deployment(&mut draft.clone())?;
-    let mut copies: Vec<AdoptedCopy> = Vec::new();
+    let mut copies = Vec::new();
+    let mut warnings = Vec::new();
+    for (part, deployed) in request.parts().zip(try_deployments(draft.clone(), request)?) {
+        warnings.extend(add_copies_of(draft, &mut copies, part, &deployed)?);
+    }
+
+    let mut trial = draft.clone();
+    takeover::switch(&mut trial, &copies, TrashId::from_u128(0))?;
+    let deployed = try_deployments(trial, request)?;
+    warnings.extend(deployed.iter().flat_map(|one| one.notes.warnings.iter().cloned()));
+    warnings.sort();
+    warnings.dedup();
+    Ok(AdoptionPlan { copies, warnings, deployed })
+}
+
+/// Adds the copies of one application. Returns warnings.
+fn add_copies_of(
+    draft: &mut Draft<'_>,
+    copies: &mut Vec<AdoptedCopy>,
+    request: &AdoptionRequest,
+    deployed: &DryRun,
+) -> Result<Vec<String>, ControlError> {
+    let specs = &deployed.after;
     let mut warnings = Vec::new();
     for source in &request.sources {
         let Some(spec) = specs.service(&source.service).map(|service| &service.spec) else { continue };
@@ -182,11 +221,11 @@ fn add_copies(draft: &mut Draft<'_>, request: &AdoptionRequest) -> Result<Adopti
             continue;
         };
         let is_volume = mount.local_volume().is_some() && source.kind != SourceKind::Device;
-        if is_volume && !is_in_a_bind_mount(source, &specs, request) {
-            warnings.extend(add_copy(draft, &mut copies, request, source, spec, mount)?);
+        if is_volume && !is_in_a_bind_mount(source, specs, request) {
+            warnings.extend(add_copy(draft, copies, request, source, spec, mount)?);
         } else if source.kind != SourceKind::Volume && mount.kind != MountKind::Image {
             if !is_volume {
-                check_nodes(&deployed_tables, request, source, spec)?;
+                check_nodes(&deployed.tables, request, source, spec)?;
             } else if request.deployment.host_node != Some(source.node) {
                 return Err(ControlError::invalid(format!(
                     "{} is in another mount: adopt it on its own node",
@@ -200,19 +239,13 @@ fn add_copies(draft: &mut Draft<'_>, request: &AdoptionRequest) -> Result<Adopti
             warnings.push(format!("service {} does not get the data that it has at {}", spec.name, source.target));
         }
     }
-
-    let mut trial = draft.clone();
-    takeover::switch(&mut trial, &copies, TrashId::from_u128(0))?;
-    let deployed = try_deployment(&mut trial)?;
-    warnings.extend(deployed.notes.warnings.iter().cloned());
-    warnings.sort();
-    warnings.dedup();
-    Ok(AdoptionPlan { copies, warnings, deployed })
+    Ok(warnings)
 }
 
 /// Keeps each service that uses files of one host on that host. The client only knows its own.
 fn with_files_nodes(request: &AdoptionRequest) -> AdoptionRequest {
-    let mut request = request.clone();
+    let mut request =
+        AdoptionRequest { others: request.others.iter().map(with_files_nodes).collect(), ..request.clone() };
     let project = request.deployment.project.clone();
     let is_directory = |path: &str| {
         project

@@ -24,6 +24,7 @@ pub fn work_of_node(tables: &Tables, node: NodeId) -> impl Iterator<Item = Work>
         let work = AdoptionWork {
             phase: adoption.phase,
             application: adoption.application.clone(),
+            others: adoption.others.clone(),
             stopped_at: adoption.stopped_at,
             host: adoption.docker.hosts.get(&node)?.clone(),
             services: adoption.docker.services.clone(),

@@ -1,16 +1,19 @@
 //! Takes adoptions from phase to phase. Each step is one transaction.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use skep_model::adoption::{AdoptionPhase as Phase, NodeStep, StepState};
 use skep_model::application::ReleaseState;
+use skep_model::container::Mount;
 use skep_model::managed_volume::{CopyState, TrashId, TrashReason};
 use skep_model::operation::OperationResult;
 use skep_model::units::Nanos;
-use skep_model::{Adoption, Application, NodeState, SecretBytes, TaskState, Timestamp, encoding, with_causes};
+use skep_model::{Adoption, NodeState, SecretBytes, Service, ServiceId, TaskState, Timestamp, encoding, with_causes};
 use skep_tables::{Key, Tables, Transaction};
 
+use super::applications_of;
 use super::takeover::{self, AdoptionRequest};
 use crate::applications::{progress, removal};
 use crate::managed_volumes::derive_id;
@@ -19,7 +22,8 @@ use crate::operations;
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
 use crate::plan::wakeup::NextWakeup;
-use crate::queries::releases::release;
+use crate::queries::releases::{release, services_of};
+use crate::services::orchestrator::readiness::ServiceProgress;
 use crate::services::orchestrator::verdict::{Verdict, verdict};
 
 /// How long an adoption waits for a node that is down, before the application goes back.
@@ -33,6 +37,8 @@ const LATE_RETRY_DELAY: Duration = Duration::from_secs(15);
 const LOG_DELAY: Duration = Duration::from_secs(1);
 /// How long a task without a health check must run before clients get in. Most that cannot run end sooner.
 const OPEN_DELAY: Duration = Duration::from_secs(1);
+/// The longest time for which the services that start last wait for the others.
+const LAST_START_MAX: Duration = Duration::from_secs(30);
 
 /// Takes the next step of each adoption.
 pub fn plan(tables: &Tables, now: Timestamp) -> (Transaction, NextWakeup) {
@@ -95,6 +101,9 @@ pub(super) fn enter(draft: &mut Draft<'_>, mut adoption: Adoption, phase: Phase)
         adoption.last_step += 1;
         let step = NodeStep { number: adoption.last_step, retries: 0, state: StepState::Ordered };
         adoption.steps.extend(adoption.docker.hosts.keys().map(|&node| (node, step.clone())));
+    }
+    if phase != Phase::Starting {
+        adoption.waiting_services.clear();
     }
     if phase > Phase::Finishing {
         adoption.request = SecretBytes::default();
@@ -167,63 +176,112 @@ fn trash_id(adoption: &Adoption) -> u128 {
     u128::from_be_bytes(adoption.id.to_bytes())
 }
 
-/// Deploys the application on the copies. If the cluster has changed so that it cannot, the application goes back.
-fn take_over(draft: &mut Draft<'_>, adoption: Adoption) -> Result<(), ControlError> {
+/// Deploys the applications on the copies. If the cluster has changed so that it cannot, they go back.
+fn take_over(draft: &mut Draft<'_>, mut adoption: Adoption) -> Result<(), ControlError> {
     let mut attempt = draft.clone();
     let request = encoding::decode::<AdoptionRequest>(adoption.request.expose())
         .map_err(|error| ControlError::invalid(error.to_string()));
     let deployed = request.and_then(|request| {
         takeover::switch(&mut attempt, &adoption.copies, TrashId::from_u128(trash_id(&adoption)))?;
-        takeover::prepare(&mut attempt, &request)?;
-        takeover::deploy(&mut attempt, &request.deployment)?;
-        takeover::inherit(&mut attempt, &request)
+        for part in request.parts() {
+            takeover::prepare(&mut attempt, part)?;
+            takeover::deploy(&mut attempt, &part.deployment)?;
+            takeover::inherit(&mut attempt, part)?;
+        }
+        Ok(())
     });
     if let Err(error) = deployed {
         return go_back(draft, adoption, Some(error.message));
     }
     *draft = attempt;
+    adoption.waiting_services = last_to_start(draft.tables(), &adoption);
     enter(draft, adoption, Phase::Starting)
 }
 
-/// Ends the adoption with its release. Clients only get in once the services answer, because a failure leaves their writes behind.
-fn await_health(draft: &mut Draft<'_>, adoption: Adoption, wakeup: &mut NextWakeup) -> Result<(), ControlError> {
-    let tables = draft.base();
-    let application = tables.applications.by_name(&adoption.application);
-    let Some((application, current)) =
-        application.and_then(|application| Some((application, release(tables, application, application.current)?)))
-    else {
-        return go_back(draft, adoption, Some("the application was removed".to_owned()));
-    };
-    match &current.state {
-        ReleaseState::Deploying | ReleaseState::Replaced => {
-            let is_open = may_open(tables, application, draft.now(), wakeup);
-            if is_open == adoption.is_open { Ok(()) } else { draft.put(with_gate(adoption, is_open, draft.now())) }
-        }
-        ReleaseState::Failed(_) if !wakeup.has_passed(current.meta.updated_at, LOG_DELAY, draft.now()) => Ok(()),
-        ReleaseState::Failed(failure) => go_back(draft, adoption, Some(failure.cause.clone())),
-        ReleaseState::Succeeded => enter(draft, with_gate(adoption, true, draft.now()), Phase::Adopted),
+/// Returns the services that look for others through the daemon's socket, unless another one waits for them.
+fn last_to_start(tables: &Tables, adoption: &Adoption) -> BTreeSet<ServiceId> {
+    let all =
+        Vec::from_iter(applications_of(tables, adoption).flat_map(|application| services_of(tables, application)));
+    let mut needed = BTreeSet::new();
+    for service in &all {
+        needed.extend(service.spec.depends_on.iter().map(|dependency| dependency.service.as_str()));
+        needed.extend(service.spec.task_template.providers());
     }
+    let has_socket =
+        |service: &Service| service.spec.task_template.container.mounts.iter().any(Mount::binds_daemon_socket);
+    let last = all.iter().filter(|service| has_socket(service) && !needed.contains(service.spec.name.as_str()));
+    last.map(|service| service.id).collect()
 }
 
-/// Returns whether clients may reach an application whose release is only waiting for the end of its monitoring.
-fn may_open(tables: &Tables, application: &Application, now: Timestamp, wakeup: &mut NextWakeup) -> bool {
-    let all = progress(tables, application, now);
-    let answers = matches!(verdict(tables, &all, false, wakeup), Verdict::Monitoring | Verdict::Working);
-    answers
-        && all.iter().all(|(service, progress)| {
+/// Ends the adoption with its releases. Clients only get in once all services answer, because the way back leaves their writes
+/// behind. From then on, only a person decides to go back.
+fn await_health(draft: &mut Draft<'_>, mut adoption: Adoption, wakeup: &mut NextWakeup) -> Result<(), ControlError> {
+    let tables = draft.base();
+    let now = draft.now();
+    let mut services = Vec::new();
+    let mut is_deploying = false;
+    let mut failure = None;
+    for name in adoption.applications() {
+        let application = tables.applications.by_name(name);
+        let Some((application, current)) =
+            application.and_then(|application| Some((application, release(tables, application, application.current)?)))
+        else {
+            failure = Some(format!("application {name} was removed"));
+            continue;
+        };
+        match &current.state {
+            ReleaseState::Deploying | ReleaseState::Replaced => is_deploying = true,
+            ReleaseState::Failed(_) if !wakeup.has_passed(current.meta.updated_at, LOG_DELAY, now) => return Ok(()),
+            ReleaseState::Failed(failed) => failure = Some(failed.cause.clone()),
+            ReleaseState::Succeeded => {}
+        }
+        services.extend(progress(tables, application, now));
+    }
+
+    if failure.is_some() && !adoption.is_open {
+        return go_back(draft, adoption, failure);
+    }
+    if failure.is_some() || !is_deploying {
+        return enter(draft, Adoption { error: failure, ..opened(adoption, now) }, Phase::Adopted);
+    }
+    if !adoption.waiting_services.is_empty() {
+        services.retain(|(service, _)| !adoption.waiting_services.contains(&service.id));
+        // A service may need one of the waiting ones without saying so.
+        if answer(tables, &services, wakeup) || wakeup.has_passed(adoption.since, LAST_START_MAX, now) {
+            adoption.waiting_services.clear();
+            return draft.put(adoption);
+        }
+    } else if !adoption.is_open && may_open(tables, &services, now, wakeup) {
+        return draft.put(opened(adoption, now));
+    }
+    Ok(())
+}
+
+fn answer(tables: &Tables, services: &[(Arc<Service>, ServiceProgress)], wakeup: &mut NextWakeup) -> bool {
+    matches!(verdict(tables, services, false, wakeup), Verdict::Monitoring | Verdict::Working)
+}
+
+/// Returns whether clients may reach services whose releases are only waiting for the end of their monitoring.
+fn may_open(
+    tables: &Tables,
+    services: &[(Arc<Service>, ServiceProgress)],
+    now: Timestamp,
+    wakeup: &mut NextWakeup,
+) -> bool {
+    answer(tables, services, wakeup)
+        && services.iter().all(|(service, progress)| {
             let is_checked = service.spec.mode.is_job() || service.spec.task_template.container.healthcheck.is_some();
             progress.failed.is_empty() && (is_checked || wakeup.has_passed(progress.last_progress, OPEN_DELAY, now))
         })
 }
 
-fn with_gate(adoption: Adoption, is_open: bool, now: Timestamp) -> Adoption {
+fn opened(adoption: Adoption, now: Timestamp) -> Adoption {
     let waited = Nanos(now.since(adoption.stopped_at).as_nanos().try_into().unwrap_or(i64::MAX));
-    Adoption { downtime: if adoption.is_open { adoption.downtime } else { waited }, is_open, ..adoption }
+    Adoption { downtime: if adoption.is_open { adoption.downtime } else { waited }, is_open: true, ..adoption }
 }
 
 /// Starts the way back to Docker. `error` is `None` if the user has asked for it.
 pub(super) fn go_back(draft: &mut Draft<'_>, adoption: Adoption, error: Option<String>) -> Result<(), ControlError> {
-    let name = adoption.application.clone();
     let mut adoption = Adoption { error, ..adoption };
     if adoption.phase <= Phase::Finishing {
         // `managed_volumes` deletes the incomplete copies.
@@ -231,9 +289,11 @@ pub(super) fn go_back(draft: &mut Draft<'_>, adoption: Adoption, error: Option<S
         let next = if adoption.phase == Phase::Copying { Phase::Returned } else { Phase::Returning };
         return enter(draft, adoption, next);
     }
-    if draft.tables().applications.by_name(&name).is_some() {
-        let new = derive_id(draft.tables(), format_args!("removal of {name}"));
-        draft.change(|tables, tx| removal::start(tables, tx, new, &name, BTreeSet::new()))?;
+    for name in adoption.applications() {
+        if draft.tables().applications.by_name(name).is_some() {
+            let new = derive_id(draft.tables(), format_args!("removal of {name}"));
+            draft.change(|tables, tx| removal::start(tables, tx, new, name, BTreeSet::new()))?;
+        }
     }
     enter(draft, adoption, Phase::Removing)
 }
@@ -241,10 +301,10 @@ pub(super) fn go_back(draft: &mut Draft<'_>, adoption: Adoption, error: Option<S
 /// Lets Docker start once no task is left. The nodes have only confirmed that none ran at one moment.
 fn await_removal(draft: &mut Draft<'_>, adoption: Adoption) -> Result<(), ControlError> {
     let tables = draft.base();
-    let owner = tables.applications.by_name(&adoption.application).map(|application| application.owner());
-    let services = owner.into_iter().flat_map(|owner| tables.services.find(Key::Owner(owner)));
+    let owners = Vec::from_iter(applications_of(tables, &adoption).map(|application| application.owner()));
+    let services = owners.into_iter().flat_map(|owner| tables.services.find(Key::Owner(owner)));
     let mut tasks = services.flat_map(|service| tables.tasks_of_service(service.id));
-    let may_run = |task: &std::sync::Arc<skep_model::Task>| {
+    let may_run = |task: &Arc<skep_model::Task>| {
         let node = task.node_id.and_then(|id| tables.nodes.get(id));
         // A node without a part in the adoption has none of Docker's data.
         let matters =

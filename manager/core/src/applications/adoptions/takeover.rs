@@ -21,7 +21,7 @@ use crate::plan::draft::Draft;
 use crate::routes::certificates;
 use crate::services::{host_names, network, payload};
 
-/// A request to adopt an application.
+/// A request to adopt applications.
 #[derive(Clone, Debug, Default, PartialEq, Extensible)]
 pub struct AdoptionRequest {
     pub deployment: Deployment,
@@ -36,6 +36,23 @@ pub struct AdoptionRequest {
     pub shared: BTreeSet<String>,
     /// Chains with their private keys in PEM format, by host name.
     pub certificates: BTreeMap<String, SecretBytes>,
+    /// The further applications, which have no `others`.
+    #[added]
+    pub others: Vec<Self>,
+}
+
+impl AdoptionRequest {
+    /// Returns the request of each application, in the order of their deployment.
+    pub(super) fn parts(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(&self.others)
+    }
+
+    /// Returns what Docker stops for all applications.
+    pub(super) fn all_of_docker(&self) -> DockerParts {
+        let mut all = DockerParts::default();
+        self.parts().for_each(|part| all.merge(part.docker.clone()));
+        all
+    }
 }
 
 /// Creates everything that the deployment expects to exist, except for volumes.

@@ -9,9 +9,10 @@ use rand::{RngExt as _, SeedableRng as _};
 use skep_model::adoption::{AdoptionPhase as Phase, AdoptionWork, DataSource, DockerHost, SourceKind};
 use skep_model::container::{Mount, MountKind};
 use skep_model::managed_volume::CopyState;
+use skep_model::schedule::Schedule;
 use skep_model::user::Principal;
 use skep_model::work::{Action as WorkAction, WorkError, WorkOutput, WorkResult};
-use skep_model::{Adoption, CopyId, NodeId, NodeState, ServiceSpec, TaskState};
+use skep_model::{Adoption, CopyId, NodeId, NodeState, ServiceMode, ServiceSpec, TaskState};
 use skep_tables::{Action, Transaction};
 
 use super::*;
@@ -51,6 +52,25 @@ fn request(image: &str) -> AdoptionRequest {
     request
 }
 
+/// Adds the application `tools`, with a proxy that looks for services through the socket, and a scheduled job.
+fn with_tools(mut request: AdoptionRequest, proxy_image: &str) -> Box<AdoptionRequest> {
+    let service = |name: &str, image: &str| {
+        let mut spec = ServiceSpec { name: format!("tools_{name}"), ..ServiceSpec::default() };
+        Arc::make_mut(&mut spec.task_template).container.image = image.into();
+        ServiceRequest { spec, ..ServiceRequest::default() }
+    };
+    let mut proxy = service("proxy", proxy_image);
+    let path = "/var/run/docker.sock".to_owned();
+    let socket = Mount { kind: MountKind::Bind, source: path.clone(), target: path, ..Mount::default() };
+    Arc::make_mut(&mut proxy.spec.task_template).container.mounts.push(socket);
+    let mut job = service("job", "job");
+    job.spec.mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 };
+    job.spec.schedule = Some(Schedule { cron: "* * * * * *".into(), ..Schedule::default() });
+    let deployment = Deployment { application: "tools".into(), services: vec![proxy, job], ..Deployment::default() };
+    request.others.push(AdoptionRequest { deployment, ..AdoptionRequest::default() });
+    Box::new(request)
+}
+
 impl Site {
     fn new() -> Self {
         let mut world = World::new(3, replicated(0));
@@ -86,12 +106,21 @@ impl Site {
         self.execute(Command::Adopt { request: Box::new(request(image)) })
     }
 
+    fn runs(&self, service: &str) -> bool {
+        self.world
+            .tables
+            .tasks
+            .iter()
+            .any(|task| task.service_name == service && task.status.state == TaskState::Running)
+    }
+
     fn adoption(&self) -> &Adoption {
         self.world.tables.adoptions.by_name("shop").unwrap()
     }
 
     fn skep_runs_on(&self, node: NodeId) -> bool {
-        self.world.tables.tasks.iter().any(|task| task.node_id == Some(node) && task.status.state == TaskState::Running)
+        let mut tasks = self.world.tables.tasks.iter().filter(|task| task.service_name.starts_with("shop_"));
+        tasks.any(|task| task.node_id == Some(node) && task.status.state == TaskState::Running)
     }
 
     fn perform(&mut self, node: NodeId, work: &AdoptionWork) {
@@ -131,6 +160,8 @@ impl Site {
         }
 
         let docker_runs = self.docker.values().any(|(runs, _)| *runs);
+        assert!(!docker_runs || !self.runs("tools_proxy"), "the proxy runs next to Docker");
+        assert!(!self.runs("tools_job") || self.adoption().is_open, "a schedule has begun too early");
         for (&node, &(_, writes)) in self.docker.iter().filter(|(node, _)| self.skep_runs_on(**node)) {
             assert!(!docker_runs, "both run in {:?}", self.adoption().phase);
             let volume = self.world.tables.managed_volumes.iter().find_map(|volume| volume.current_on(node));
@@ -196,6 +227,55 @@ fn clients_stay_out_until_all_services_run() {
 }
 
 #[test]
+fn applications_move_together_and_the_proxy_starts_last() {
+    let mut site = Site::new();
+    site.execute(Command::Adopt { request: with_tools(request("db"), "proxy") }).unwrap();
+    while !site.runs("shop_db1") {
+        site.step(&mut || None);
+    }
+    assert!(!site.runs("tools_proxy"));
+    assert_eq!(site.finish(), Phase::Adopted);
+    site.step(&mut || None);
+    assert!(site.runs("tools_proxy") && site.runs("tools_job"));
+    assert!(
+        site.world.tables.tasks.iter().filter(|task| task.service_name == "tools_proxy").all(|task| task.is_adopted)
+    );
+
+    site.execute(Command::UndoAdoption { application: "tools".into() }).unwrap();
+    assert_eq!(site.finish(), Phase::Returned);
+}
+
+#[test]
+fn broken_application_goes_back_with_all_others() {
+    let mut site = Site::new();
+    site.execute(Command::Adopt { request: with_tools(request("db"), "bad") }).unwrap();
+    assert_eq!(site.finish(), Phase::Returned);
+    assert!(site.adoption().error.as_ref().unwrap().contains("tools_proxy") && !site.adoption().is_open);
+}
+
+#[test]
+fn failure_after_clients_were_let_in_leaves_the_way_back_to_a_person() {
+    let mut site = Site::new();
+    site.adopt("db").unwrap();
+    while !site.adoption().is_open {
+        site.step(&mut || None);
+    }
+    site.world.outcome = |_| TaskState::Failed;
+    let fail = |task: &Arc<skep_model::Task>| {
+        let mut task = skep_model::Task::clone(task);
+        task.status.state = TaskState::Failed;
+        Action::Update(task.into())
+    };
+    let failures = site.world.tables.tasks.iter().map(fail).collect();
+    site.world.write(failures);
+    while site.adoption().phase == Phase::Starting {
+        site.step(&mut || None);
+    }
+    assert_eq!(site.adoption().phase, Phase::Adopted);
+    assert!(site.adoption().error.as_ref().unwrap().contains("shop_db"));
+}
+
+#[test]
 fn files_that_are_used_in_place_keep_their_node_and_are_not_split() {
     let mut request = request("db");
     request.deployment.host_node = Some(NodeId::from_u128(1));
@@ -207,7 +287,7 @@ fn files_that_are_used_in_place_keep_their_node_and_are_not_split() {
     request.sources.iter_mut().for_each(|source| source.kind = SourceKind::Bind);
     let site = Site::new();
     let plan = |request: &AdoptionRequest| dry_run(&site.world.tables, request, site.world.now).unwrap();
-    assert_eq!(plan(&request).deployed.after.services[1].spec.task_template.files_node, Some(NodeId::from_u128(2)));
+    assert_eq!(plan(&request).deployed[0].after.services[1].spec.task_template.files_node, Some(NodeId::from_u128(2)));
     assert_eq!(plan(&request).copies.len(), 1);
 
     // The directory of the first service is now in the bind mount of the second.
@@ -227,7 +307,11 @@ fn exactly_one_side_runs_on_complete_data_whatever_fails() {
         };
         for _ in 0..rng.random_range(1..60) {
             match rng.random_range(0..20) {
-                0..=5 => drop(site.adopt(if rng.random_ratio(1, 5) { "bad" } else { "db" })),
+                0..=2 => drop(site.adopt(if rng.random_ratio(1, 5) { "bad" } else { "db" })),
+                3..=5 => {
+                    let request = with_tools(request("db"), if rng.random_ratio(1, 5) { "bad" } else { "proxy" });
+                    drop(site.execute(Command::Adopt { request }));
+                }
                 6 => drop(site.execute(Command::UndoAdoption { application: "shop".into() })),
                 7 => set_state(&mut site, rng.random_range(1..=2), NodeState::Down),
                 8..=10 => set_state(&mut site, rng.random_range(1..=2), NodeState::Ready),

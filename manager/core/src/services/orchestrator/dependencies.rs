@@ -39,6 +39,9 @@ pub(super) fn awaits_dependents(tables: &Tables, service: &Service, now: Timesta
 /// Returns a message that names the dependency for which `service` waits, or `None` if the service
 /// does not wait.
 pub(super) fn waiting_reason(tables: &Tables, service: &Service) -> Option<String> {
+    if tables.adoption_of_owner(service.owner).is_some_and(|adoption| adoption.waiting_services.contains(&service.id)) {
+        return Some("waits until the other adopted services run".to_owned());
+    }
     let (_, Wait { reason, last_failure }) = first_unmet(tables, service)?;
     Some(match last_failure {
         Some(error) => format!("{reason}; its last task failed: {error}"),

@@ -74,7 +74,9 @@ fn start_due_run(plan: &mut ServicePlan, schedule: &Schedule, cluster: &ClusterS
     let service = plan.service.clone();
     let now = cluster.now;
     let status = &service.schedule_status;
-    if service.stopped || cluster.tables.is_drill() {
+    let may_return_to_docker =
+        cluster.tables.adoption_of_owner(service.owner).is_some_and(|adoption| adoption.is_closed());
+    if service.stopped || cluster.tables.is_drill() || may_return_to_docker {
         if status.next_run.is_some() {
             Arc::make_mut(&mut plan.service).schedule_status.next_run = None;
         }

@@ -144,11 +144,14 @@ impl Scope {
                 self.add_by_name(tables, operation.users.iter().map(|user| user.service.as_str()));
                 self.events.insert(Event::Volumes);
             }
-            Object::Cluster(_)
-            | Object::CsiVolume(_)
-            | Object::ManagedVolume(_)
-            | Object::BackupTarget(_)
-            | Object::Adoption(_) => {
+            Object::Adoption(adoption) => {
+                for application in adoption.applications().filter_map(|name| tables.applications.by_name(name)) {
+                    self.services
+                        .extend(tables.services.find(Key::Owner(application.owner())).map(|service| service.id));
+                }
+                self.events.insert(Event::Volumes);
+            }
+            Object::Cluster(_) | Object::CsiVolume(_) | Object::ManagedVolume(_) | Object::BackupTarget(_) => {
                 self.events.insert(Event::Volumes);
             }
             Object::Application(application) => {

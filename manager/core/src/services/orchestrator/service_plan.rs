@@ -5,6 +5,7 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use skep_model::adoption::AdoptionPhase;
 use skep_model::constraint::Constraint;
 use skep_model::owner::Author;
 use skep_model::service::UpdateBlocker;
@@ -392,9 +393,8 @@ impl ServicePlan {
         let spec = &self.service.spec;
         let follows_compose = follows_compose(cluster.tables, self.service.owner);
         // If an adoption fails, Docker's container takes over again, with its own data.
-        let adoption =
-            cluster.tables.application_name(self.service.owner).and_then(|name| cluster.tables.adoptions.by_name(name));
-        let can_return_to_docker = adoption.is_some_and(|adoption| !adoption.phase.has_ended());
+        let adoption = cluster.tables.adoption_of_owner(self.service.owner);
+        let can_return_to_docker = adoption.is_some_and(|adoption| adoption.is_closed());
 
         let task = Task {
             id: ids(),
@@ -441,6 +441,7 @@ impl ServicePlan {
             targets: spec.targets(),
             drain_timeout: None,
             application_name: cluster.tables.application_name(self.service.owner).unwrap_or_default().to_owned(),
+            is_adopted: adoption.is_some_and(|adoption| adoption.phase != AdoptionPhase::Returned),
             is_one_off: self.service.one_off.is_some(),
             follows_compose,
             // See `containers::pass_on`.
