@@ -156,12 +156,9 @@ pub fn predict_sources(dir: &Path, options: &BuildOptions) -> Result<ContextSour
 /// Reads and parses a Dockerfile, and validates all instructions. Values that contain variables can
 /// only be validated later.
 fn read_dockerfile(context: &Path, name: &str) -> Result<Dockerfile, BuildError> {
-    use std::io::Read as _;
-    const LEN_MAX: u64 = 4 << 20;
-    let mut text = String::new();
-    skep_host_files::root::open_in_root(context, &clean(name))
-        .and_then(|file| file.take(LEN_MAX).read_to_string(&mut text))
+    let file = skep_host_files::root::open_in_root(context, &clean(name))
         .map_err(|error| BuildError::Dockerfile(format!("Cannot locate specified Dockerfile: {name}: {error}")))?;
+    let text = parse::read(file).map_err(|error| BuildError::Dockerfile(format!("cannot read {name}: {error}")))?;
     let file = parse::dockerfile(&text).map_err(BuildError::Dockerfile)?;
     let checked = file.instructions.iter().try_for_each(|step| instruction::check(step, file.escape));
     checked.map(|()| file).map_err(BuildError::Dockerfile)

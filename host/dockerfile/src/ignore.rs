@@ -5,7 +5,7 @@ use std::path::{Component, Path, PathBuf};
 
 use globset::{Glob, GlobBuilder, GlobSet};
 
-const IGNORE_LEN_MAX: u64 = 1 << 20;
+const IGNORE_LEN_MAX: u32 = 1 << 20;
 
 /// The compiled patterns of a `.dockerignore`, or of the `--exclude` flags of an instruction.
 #[derive(Clone, Debug, Default)]
@@ -60,9 +60,7 @@ fn invalid(error: globset::Error) -> io::Error {
 
 /// Reads the patterns of a `.dockerignore`, and whether each is negated.
 pub fn read_patterns(file: impl Read) -> io::Result<Vec<(String, bool)>> {
-    let mut text = String::new();
-    file.take(IGNORE_LEN_MAX).read_to_string(&mut text)?;
-    Ok(patterns(&text))
+    Ok(patterns(&crate::text::read(file, ".dockerignore", IGNORE_LEN_MAX)?))
 }
 
 /// Parses the patterns of a `.dockerignore`, and whether each is negated.

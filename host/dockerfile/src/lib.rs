@@ -7,4 +7,5 @@ pub mod ignore;
 pub mod instruction;
 pub mod parse;
 pub mod sources;
+mod text;
 pub mod words;

@@ -1,5 +1,7 @@
 //! Splits a Dockerfile into instructions.
 
+use std::io;
+
 use skep_errors::suggestion::suggest;
 
 use crate::words;
@@ -73,6 +75,14 @@ const INSTRUCTIONS: [(&str, &[&str]); 18] = [
 
 /// Names of the supported Dockerfile frontends, without registry and namespace.
 const FRONTENDS: [&str; 2] = ["dockerfile", "dockerfile-upstream"];
+
+/// The maximum size of a Dockerfile in bytes.
+const LEN_MAX: u32 = 4 << 20;
+
+/// Returns the text of a Dockerfile. Fails if the file is too large.
+pub fn read(file: impl io::Read) -> io::Result<String> {
+    crate::text::read(file, "Dockerfile", LEN_MAX)
+}
 
 /// Parses a Dockerfile. Errors contain the line number.
 pub fn dockerfile(text: &str) -> Result<Dockerfile, String> {
@@ -165,7 +175,12 @@ pub fn instruction(line: usize, text: &str) -> Result<Instruction, String> {
     };
     let mut rest = rest.trim_start();
     let mut flags = Vec::new();
-    while let Some(flag) = rest.strip_prefix("--").filter(|_| !known_flags.is_empty()) {
+    while let Some(flag) = rest.strip_prefix("--") {
+        // A bare `--` ends the flags.
+        if flag.is_empty() || flag.starts_with(char::is_whitespace) {
+            rest = flag.trim_start();
+            break;
+        }
         let (word, after) = words::split_first(flag, '\\');
         let (key, value) = word.split_once('=').unwrap_or((word, ""));
         if !known_flags.contains(&key) {
@@ -247,6 +262,10 @@ mod tests {
             ("FNTRYPOINT x", "line 1: unknown instruction: FNTRYPOINT (did you mean ENTRYPOINT?)"),
             ("RUN --mont=target=/x true", "RUN: unknown flag: --mont (did you mean mount?)"),
             ("COPY --checksum=x a b", "COPY: unknown flag: --checksum"),
+            ("ENV --unset A", "ENV: unknown flag: --unset"),
+            ("CMD --help", "CMD: unknown flag: --help"),
+            ("CMD -- --help", "CMD --help"),
+            ("COPY --link -- --a b", "COPY --a b"),
             ("# syntax=example/other:1\nFROM a", "frontend \"example/other:1\" is not supported"),
             ("# syntax = mirror.local/docker/dockerfile:1.7-labs\nFROM a", "FROM a"),
             ("COPY --exclude=\"a b\" --link c d", "COPY c d"),
