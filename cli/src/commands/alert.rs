@@ -107,7 +107,8 @@ async fn add(client: &Client, args: AddArgs) -> anyhow::Result<()> {
     let AddArgs { name, format, to, from, delay, heartbeat, mut url } = args;
     if url == "-" {
         url.clear();
-        std::io::stdin().lock().take(URL_LEN_MAX).read_line(&mut url)?;
+        let len = std::io::stdin().lock().take(URL_LEN_MAX + 1).read_line(&mut url)?;
+        anyhow::ensure!(len as u64 <= URL_LEN_MAX, "the URL is too long: it can have at most {URL_LEN_MAX} bytes");
     }
     let format = heartbeat.as_ref().map(|_| AlertFormat::Heartbeat).or(format);
     let url = SecretBytes::new(url.trim().into());

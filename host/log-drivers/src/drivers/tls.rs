@@ -31,8 +31,12 @@ pub struct Tls {
 fn read<T>(path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, rustls::pki_types::pem::Error>) -> io::Result<T> {
     const LEN_MAX: u64 = 4 << 20;
     let mut bytes = Vec::new();
-    let opened = std::fs::File::open(path).and_then(|file| file.take(LEN_MAX).read_to_end(&mut bytes));
+    let opened = std::fs::File::open(path).and_then(|file| file.take(LEN_MAX + 1).read_to_end(&mut bytes));
     opened.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
+    if bytes.len() as u64 > LEN_MAX {
+        let reason = format!("{}: a PEM file can have at most {LEN_MAX} bytes", path.display());
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, reason));
+    }
     parse(&bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {error}", path.display())))
 }
 
