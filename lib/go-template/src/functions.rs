@@ -1,23 +1,18 @@
 //! The built-in template functions.
 
-use std::fmt::Write as _;
-
 use anyhow::{Context as _, bail, ensure};
 use serde_json::{Value, json};
 
-use super::{is_true, printed};
-
-/// Maximum width and padding in characters.
-const WIDTH_MAX: usize = 1024;
+use crate::printing::{WIDTH_MAX, concatenated, formatted, is_printable, printed};
 
 /// The names of all functions.
-pub(super) const FUNCTIONS: [&str; 23] = [
-    "and", "eq", "ge", "gt", "index", "join", "json", "le", "len", "lower", "lt", "ne", "not", "or", "pad", "print",
-    "printf", "println", "slice", "split", "title", "truncate", "upper",
+pub(crate) const FUNCTIONS: [&str; 26] = [
+    "and", "eq", "ge", "gt", "html", "index", "join", "js", "json", "le", "len", "lower", "lt", "ne", "not", "or",
+    "pad", "print", "printf", "println", "slice", "split", "title", "truncate", "upper", "urlquery",
 ];
 
 /// Calls a function.
-pub(super) fn call(name: &str, arguments: &[Value]) -> anyhow::Result<Value> {
+pub(crate) fn call(name: &str, arguments: &[Value]) -> anyhow::Result<Value> {
     let text = |index: usize| arguments.get(index).map(printed).unwrap_or_default();
     let number = |index: usize| arguments.get(index).and_then(Value::as_u64).and_then(|n| usize::try_from(n).ok());
     Ok(match (name, arguments) {
@@ -25,10 +20,12 @@ pub(super) fn call(name: &str, arguments: &[Value]) -> anyhow::Result<Value> {
         ("upper", [_]) => json!(text(0).to_uppercase()),
         ("lower", [_]) => json!(text(0).to_lowercase()),
         ("title", [_]) => json!(title(&text(0))),
+        ("split", [_, _]) if text(1).is_empty() => text(0).chars().map(String::from).collect(),
         ("split", [_, _]) => text(0).split(&text(1)).collect(),
         ("join", [Value::Array(list), _]) => json!(list.iter().map(printed).collect::<Vec<_>>().join(&text(1))),
         ("join", [Value::Null, _]) => json!(""),
         ("truncate", [_, _]) => json!(text(0).chars().take(number(1).unwrap_or(0)).collect::<String>()),
+        ("pad", [_, _, _]) if text(0).is_empty() => json!(""),
         ("pad", [_, _, _]) => {
             let (before, after) = (number(1).unwrap_or(0), number(2).unwrap_or(0));
             ensure!(
@@ -46,7 +43,10 @@ pub(super) fn call(name: &str, arguments: &[Value]) -> anyhow::Result<Value> {
         }),
         ("index", [value, keys @ ..]) => keys.iter().try_fold(value.clone(), |value, key| index(&value, key))?,
         ("slice", [value, ..]) => slice(value, number(1).unwrap_or(0), number(2))?,
-        ("print", _) => json!(arguments.iter().map(printed).collect::<Vec<_>>().join(" ")),
+        ("print", _) => json!(concatenated(arguments)),
+        ("html", _) => json!(String::from_iter(concatenated(arguments).chars().map(escape_html))),
+        ("js", _) => json!(String::from_iter(concatenated(arguments).chars().map(escape_js))),
+        ("urlquery", _) => json!(String::from_iter(concatenated(arguments).bytes().map(escape_query))),
         ("println", _) => json!(arguments.iter().map(printed).collect::<Vec<_>>().join(" ") + "\n"),
         ("printf", [Value::String(format), values @ ..]) => json!(formatted(format, values)?),
         ("not", [value]) => json!(!is_true(value)),
@@ -62,15 +62,56 @@ pub(super) fn call(name: &str, arguments: &[Value]) -> anyhow::Result<Value> {
         _ if FUNCTIONS.contains(&name) => {
             bail!("wrong number or types of arguments for {name} ({} given)", arguments.len())
         }
+        _ if name.starts_with('.') => {
+            bail!("{name} takes no arguments: put a function before it, one of {}", FUNCTIONS.join(", "))
+        }
         _ => bail!("{{{{{name}}}}} is not known: write a field such as .Name, or one of {}", FUNCTIONS.join(", ")),
     })
+}
+
+pub(crate) fn is_true(value: &Value) -> bool {
+    match value {
+        Value::Null => false,
+        Value::Bool(value) => *value,
+        Value::Number(number) => number.as_f64() != Some(0.0),
+        Value::String(text) => !text.is_empty(),
+        Value::Array(list) => !list.is_empty(),
+        Value::Object(map) => !map.is_empty(),
+    }
+}
+
+fn escape_html(letter: char) -> String {
+    match letter {
+        '"' | '\'' => format!("&#{};", u32::from(letter)),
+        '&' => "&amp;".into(),
+        '<' => "&lt;".into(),
+        '>' => "&gt;".into(),
+        '\0' => char::REPLACEMENT_CHARACTER.into(),
+        _ => letter.into(),
+    }
+}
+
+fn escape_js(letter: char) -> String {
+    match letter {
+        '\\' | '"' | '\'' => format!("\\{letter}"),
+        _ if "<>&=".contains(letter) || !is_printable(letter) => format!("\\u{:04X}", u32::from(letter)),
+        _ => letter.into(),
+    }
+}
+
+fn escape_query(byte: u8) -> String {
+    match byte {
+        b' ' => "+".into(),
+        _ if byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte) => char::from(byte).into(),
+        _ => format!("%{byte:02X}"),
+    }
 }
 
 fn title(text: &str) -> String {
     let mut start = true;
     let letter = |letter: char| {
         let upper = if start { letter.to_uppercase().collect() } else { letter.to_string() };
-        start = letter.is_whitespace();
+        start = letter.is_whitespace() || letter.is_ascii() && !letter.is_ascii_alphanumeric() && letter != '_';
         upper
     };
     text.chars().map(letter).collect()
@@ -81,6 +122,12 @@ fn index(value: &Value, key: &Value) -> anyhow::Result<Value> {
         (Value::Array(list), Value::Number(_)) => {
             let found = key.as_u64().and_then(|at| list.get(usize::try_from(at).ok()?));
             found.cloned().with_context(|| format!("index {key} is beyond the list's {} entries", list.len()))
+        }
+        (Value::String(text), Value::Number(_)) => {
+            let found = key.as_u64().and_then(|at| text.as_bytes().get(usize::try_from(at).ok()?));
+            found
+                .map(|byte| json!(byte))
+                .with_context(|| format!("index {key} is beyond the string's {} bytes", text.len()))
         }
         // A missing key gives an empty value.
         (Value::Object(map), Value::String(key)) => Ok(map.get(key).cloned().unwrap_or_else(|| json!(""))),
@@ -111,39 +158,4 @@ fn compare(how: &str, one: &Value, other: &Value) -> anyhow::Result<bool> {
         "gt" => order.is_gt(),
         _ => order.is_ge(),
     })
-}
-
-/// Formats values as `printf` does. Supports `%s`, `%v`, `%d`, `%q` and `%%`, with an optional
-/// width.
-fn formatted(format: &str, values: &[Value]) -> anyhow::Result<String> {
-    let mut text = String::new();
-    let mut values = values.iter();
-    let mut chars = format.chars().peekable();
-    while let Some(next) = chars.next() {
-        if next != '%' {
-            text.push(next);
-            continue;
-        }
-        let mut width = String::new();
-        while let Some(&part) = chars.peek().filter(|part| part.is_ascii_digit() || **part == '-') {
-            width.push(part);
-            chars.next();
-        }
-        let kind = chars.next().with_context(|| format!("{format:?} ends with %"))?;
-        if kind == '%' {
-            text.push('%');
-            continue;
-        }
-        let value = values.next().with_context(|| format!("{format:?} asks for more values than there are"))?;
-        let cell = match kind {
-            's' | 'v' | 'd' => printed(value),
-            'q' => json!(printed(value)).to_string(),
-            other => bail!("%{other} is not known in {format:?}: use %s, %v, %d or %q"),
-        };
-        let digits = width.trim_start_matches('-');
-        let len = if digits.is_empty() { Some(0) } else { digits.parse().ok().filter(|&len| len <= WIDTH_MAX) };
-        let len = len.with_context(|| format!("invalid width %{width} in {format:?}: must be at most {WIDTH_MAX}"))?;
-        if width.starts_with('-') { write!(text, "{cell:<len$}")? } else { write!(text, "{cell:>len$}")? }
-    }
-    Ok(text)
 }
