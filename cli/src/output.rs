@@ -4,6 +4,7 @@ pub(crate) mod log_text;
 pub(crate) mod problems;
 mod report;
 mod table;
+mod templates;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -57,6 +58,11 @@ impl ListArgs {
         self.format.is_some()
     }
 
+    /// Returns whether the output is a table, with the default columns or with those of a template.
+    pub(crate) fn is_table(&self) -> bool {
+        self.format.as_deref().is_none_or(|format| format.starts_with("table"))
+    }
+
     pub(crate) fn with_format(format: Option<String>) -> Self {
         Self { format, ..Self::default() }
     }
@@ -95,19 +101,14 @@ impl ListArgs {
             None | Some("table") => print_table(columns, rows),
             Some("json") => lines(rows.iter().map(Value::to_string)),
             Some(template) => {
-                let (template, with_header) = match template.strip_prefix("table ") {
-                    Some(template) => (template, true),
-                    None => (template, false),
-                };
-                let texts: anyhow::Result<Vec<_>> = rows.iter().map(|row| render(template, row)).collect();
-                if with_header {
-                    let header_line = header_line(template, columns);
-                    let rows = std::iter::once(header_line)
-                        .chain(texts?)
-                        .map(|line| line.split('\t').map(str::to_owned).collect());
-                    return lines(Table::custom(&rows.collect::<Vec<_>>()).render(terminal_width()).into_iter());
-                }
-                lines(texts?.into_iter())
+                let table = template.strip_prefix("table").map(|template| template.trim_matches(' '));
+                let texts = rows.iter().map(|row| templates::render_row(table.unwrap_or(template), row));
+                let texts = texts.collect::<anyhow::Result<Vec<_>>>()?;
+                let Some(template) = table else { return lines(texts.into_iter()) };
+                let rows = std::iter::once(templates::header(template, columns))
+                    .chain(texts)
+                    .map(|line| line.split('\t').map(str::to_owned).collect());
+                lines(Table::custom(&rows.collect::<Vec<_>>()).render(terminal_width()).into_iter())
             }
         }
     }
@@ -128,24 +129,6 @@ pub(crate) fn natural_key(text: &str) -> (Vec<(String, u128)>, String) {
 
 fn to_values(rows: &[impl Serialize]) -> anyhow::Result<Vec<Value>> {
     Ok(rows.iter().map(serde_json::to_value).collect::<Result<_, _>>()?)
-}
-
-/// Renders a Go template. `\t` and `\n` in the template are replaced by a tab and a newline.
-fn render(template: &str, value: &Value) -> anyhow::Result<String> {
-    Ok(skep_go_template::render(&template.replace("\\t", "\t").replace("\\n", "\n"), value)?)
-}
-
-/// Returns the header line for a `table` template, with a title instead of each field.
-fn header_line(template: &str, columns: &[(&str, &str)]) -> String {
-    let mut text = template.replace("\\t", "\t");
-    while let Some((before, (field, after))) =
-        text.split_once("{{").and_then(|(before, rest)| Some((before, rest.split_once("}}")?)))
-    {
-        let key = field.rsplit('.').next().unwrap_or(field).trim();
-        let title = columns.iter().find(|(column, _)| *column == key).map(|(_, title)| (*title).to_owned());
-        text = format!("{before}{}{after}", title.unwrap_or_else(|| key.to_uppercase()));
-    }
-    text
 }
 
 /// The filters of a list request: the accepted values, by key.
@@ -202,7 +185,7 @@ impl FormatArg {
         match self.format.as_deref() {
             None => print_line(&serde_json::to_string_pretty(object)?),
             Some("json") => print_line(&serde_json::to_string(object)?),
-            Some(template) => print_line(&render(template, &serde_json::to_value(object)?)?),
+            Some(template) => print_line(&templates::render(template, &serde_json::to_value(object)?)?),
         }
     }
 
@@ -216,10 +199,15 @@ impl FormatArg {
 }
 
 impl FormatArg {
+    /// Returns whether the user has asked for indented text, with the flag `pretty` or with `--format pretty`.
+    pub(crate) fn is_pretty(&self, pretty: bool) -> bool {
+        pretty || self.format.as_deref() == Some("pretty")
+    }
+
     /// Prints values as indented text if `pretty` is set, otherwise like
     /// [`print_all`](Self::print_all).
     pub(crate) fn print_all_or_pretty(&self, values: &[Value], pretty: bool) -> anyhow::Result<()> {
-        if !pretty {
+        if !self.is_pretty(pretty) {
             return self.print_all(values);
         }
         for (index, value) in values.iter().enumerate() {

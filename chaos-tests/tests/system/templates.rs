@@ -1,6 +1,6 @@
-//! Tests templates in service specs, secrets and configs.
+//! Tests templates in service specs, secrets and configs, and in `--format`.
 
-use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until};
+use skep_chaos_tests::{Host, LIMIT, TestCluster, has_docker, require_root, wait_until};
 
 /// Tests that templates are expanded for each task, and that invalid ones are rejected when the
 /// service is updated.
@@ -86,5 +86,43 @@ fn secret_and_config_templates_are_expanded_for_each_task() {
     for (driver, text, reason) in [("golang", "{{if}", "}}"), ("jinja", "{{ x }}", "unrecognized template driver")] {
         let refused = host.fails(&["config", "create", "--template-driver", driver, "wrong", &file("wrong", text)]);
         assert!(refused.contains(reason), "{refused}");
+    }
+}
+
+#[test]
+fn format_prints_the_same_as_in_docker() {
+    require_root!();
+    if !has_docker() {
+        return;
+    }
+    let cluster = TestCluster::swarm(1, 1);
+    let host = cluster.host(1);
+    host.import_busybox();
+    for command in [
+        "volume create --label org.shop.team-name=bees data",
+        "network create --label org.shop.team-name=bees back",
+        "run -d --init --name box --label org.shop.team-name=bees -v data:/data --network back busybox sleep 1000",
+    ] {
+        host.ok(&Vec::from_iter(command.split(' ')));
+    }
+
+    let label = r#"{{.Labels}} {{.Label "org.shop.team-name"}}"#;
+    for (command, templates) in [
+        (
+            "ps",
+            vec![label, "{{.Names | upper}} {{.Command}} {{.Networks}} {{.Mounts}} {{.LocalVolumes}} {{.CreatedAt}}"],
+        ),
+        ("ps", vec![r#"table {{.Label "org.shop.team-name"}}\t{{truncate .ID 4}}\t{{.LocalVolumes}}"#]),
+        ("volume ls", vec![label, "{{.Name}} {{.Scope}} {{.Mountpoint}}"]),
+        ("network ls --filter name=back", vec![label, "{{.ID}} {{.IPv6}} {{.Internal}}"]),
+        ("node ls", vec!["{{.Hostname}} {{.Self}} {{.TLSStatus}}"]),
+        ("container inspect box", vec!["{{.ID}} {{if .State.Health}}{{.State.Health.Status}}{{else}}none{{end}}"]),
+    ] {
+        for template in templates {
+            let args = Vec::from_iter(command.split(' ').chain(["--format", template]));
+            let (ours, dockers) = (host.ok(&args), host.docker(&args));
+            assert!(!dockers.trim().is_empty(), "{args:?}");
+            assert!(ours.split_whitespace().eq(dockers.split_whitespace()), "{args:?}:\n{ours}{dockers}");
+        }
     }
 }

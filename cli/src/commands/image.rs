@@ -274,6 +274,8 @@ struct ImageRow<'a> {
     digest: &'a str,
     created_since: String,
     size: String,
+    created_at: i64,
+    containers: String,
 }
 
 pub(crate) async fn list(client: &Client, args: &ImagesArgs) -> anyhow::Result<()> {
@@ -296,6 +298,8 @@ pub(crate) async fn list(client: &Client, args: &ImagesArgs) -> anyhow::Result<(
                 digest,
                 created_since: age(image.created.max(0).cast_unsigned()),
                 size: megabytes(image.size),
+                created_at: image.created,
+                containers: image.containers.to_string(),
             });
         }
     }

@@ -1,5 +1,7 @@
 //! `skep network …`
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 use skep_api_types::container::{EndpointIpamConfig, EndpointSettings};
 use skep_api_types::network::{
@@ -295,6 +297,13 @@ struct NetworkRow<'a> {
     driver: &'a str,
     scope: &'a str,
     subnet: &'a str,
+    #[serde(rename = "IPv4")]
+    ipv4: String,
+    #[serde(rename = "IPv6")]
+    ipv6: String,
+    internal: String,
+    labels: &'a BTreeMap<String, String>,
+    created_at: i64,
 }
 
 async fn list(client: &Client, args: &ListArgs, no_trunc: bool) -> anyhow::Result<()> {
@@ -305,6 +314,11 @@ async fn list(client: &Client, args: &ListArgs, no_trunc: bool) -> anyhow::Resul
         driver: &network.driver,
         scope: &network.scope,
         subnet: network.ipam.config.first().map_or("", |config| &config.subnet),
+        ipv4: network.enable_ipv4.to_string(),
+        ipv6: network.enable_ipv6.to_string(),
+        internal: network.internal.to_string(),
+        labels: &network.labels,
+        created_at: network.created.as_nanos() / 1_000_000_000,
     });
     let rows: Vec<_> = rows.collect();
     let columns = [("ID", "ID"), ("Name", "NAME"), ("Driver", "DRIVER"), ("Scope", "SCOPE"), ("Subnet", "SUBNET")];

@@ -210,12 +210,20 @@ struct NodeRow<'a> {
     #[serde(rename = "Self")]
     is_self: bool,
     problem: &'a str,
+    #[serde(rename = "TLSStatus")]
+    tls_status: &'static str,
 }
 
 impl<'a> NodeRow<'a> {
-    /// Creates a row. `local_id` is the ID of the node that the client is connected to.
-    fn new(node: &'a Node, local_id: &str) -> Self {
-        let is_self = node.id == local_id;
+    /// Creates a row. `local` describes the node that the client is connected to.
+    fn new(node: &'a Node, local: &Info) -> Self {
+        let is_self = node.id == local.swarm.node_id;
+        let tls = &node.description.tls_info;
+        let tls_status = match &local.swarm.cluster {
+            Some(cluster) if cluster.tls_info == *tls => "Ready",
+            Some(_) if !tls.trust_root.is_empty() => "Needs Rotation",
+            Some(_) | None => "Unknown",
+        };
         let manager_status = match &node.manager_status {
             Some(status) if status.leader => "Leader",
             Some(_) if node.is_reachable_manager() => "Reachable",
@@ -232,6 +240,7 @@ impl<'a> NodeRow<'a> {
             engine_version: &node.description.engine.engine_version,
             is_self,
             problem: &node.status.message,
+            tls_status,
         }
     }
 }
@@ -239,7 +248,7 @@ impl<'a> NodeRow<'a> {
 async fn list(client: &Client, args: &ListArgs) -> anyhow::Result<()> {
     let nodes: Vec<Node> = client.get(&format!("/nodes?{}", args.query()?)).await?;
     let info: Info = client.get("/info").await?;
-    let rows: Vec<_> = nodes.iter().map(|node| NodeRow::new(node, &info.swarm.node_id)).collect();
+    let rows: Vec<_> = nodes.iter().map(|node| NodeRow::new(node, &info)).collect();
     let columns = [
         ("Shown", "ID"),
         ("Hostname", "HOSTNAME"),

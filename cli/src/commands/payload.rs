@@ -1,5 +1,6 @@
 //! `skep secret …` and `skep config …`, which have the same subcommands.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::Context as _;
@@ -20,7 +21,7 @@ use crate::converge::release::{self, RolloutArgs, application_path, origin};
 use crate::local_files::LocalFiles;
 use crate::names::current_application;
 use crate::operations;
-use crate::output::{CollectedErrors, FormatArg, ListArgs, ago, print_line, print_warning};
+use crate::output::{CollectedErrors, FormatArg, ListArgs, ago, escape_controls, print_line, print_warning};
 use crate::watcher::DetachArg;
 
 #[derive(clap::Subcommand)]
@@ -194,6 +195,10 @@ struct SecretOrConfigRow {
     name: String,
     created: String,
     updated: String,
+    /// Docker's names for `created` and `updated`.
+    created_at: String,
+    updated_at: String,
+    labels: BTreeMap<String, String>,
 }
 
 async fn list(client: &Client, kind: &str, args: &ListArgs) -> anyhow::Result<()> {
@@ -203,6 +208,9 @@ async fn list(client: &Client, kind: &str, args: &ListArgs) -> anyhow::Result<()
         name: payload.spec.name,
         created: ago(payload.created_at),
         updated: ago(payload.updated_at),
+        created_at: ago(payload.created_at),
+        updated_at: ago(payload.updated_at),
+        labels: payload.spec.labels,
     };
     let rows: Vec<SecretOrConfigRow> = payloads.into_iter().map(row).collect();
     args.print_sorted("Name", &[("ID", "ID"), ("Name", "NAME"), ("Created", "CREATED"), ("Updated", "UPDATED")], &rows)
@@ -211,7 +219,17 @@ async fn list(client: &Client, kind: &str, args: &ListArgs) -> anyhow::Result<()
 async fn inspect(client: &Client, kind: &str, args: InspectArgs) -> anyhow::Result<()> {
     let mut values = Vec::new();
     for name in args.names {
-        values.push(client.get_unparsed(&format!("/{kind}/{name}")).await?);
+        let mut value = client.get_unparsed(&format!("/{kind}/{name}")).await?;
+        // People want to read a config, not its Base64.
+        if let Some(data) = value.pointer_mut("/Spec/Data").filter(|_| args.format.is_pretty(args.pretty)) {
+            let bytes: SecretBytes = serde_json::from_value(data.take())?;
+            let lines = String::from_utf8_lossy(bytes.expose())
+                .lines()
+                .map(|line| format!("\n{}", escape_controls(line)))
+                .collect::<String>();
+            *data = lines.into();
+        }
+        values.push(value);
     }
     args.format.print_all_or_pretty(&values, args.pretty)
 }

@@ -361,7 +361,7 @@ pub(super) async fn print_tasks(client: &Client, filters: &Filters, args: &TaskL
     let mut last = String::new();
     for task in &tasks {
         let slot = slot_name(task);
-        let name = if slot == last { format!(" \\_ {slot}") } else { slot.clone() };
+        let name = if slot == last && list.is_table() { format!(" \\_ {slot}") } else { slot.clone() };
         last = slot;
         shown.push(TaskRow::new(task, name, node_name(task), no_trunc));
     }

@@ -113,15 +113,24 @@ struct ContainerRow<'a> {
     labels: &'a BTreeMap<String, String>,
     size: String,
     names: &'a str,
+    networks: String,
+    mounts: String,
+    local_volumes: String,
+    health_status: &'a str,
 }
 
 impl<'a> ContainerRow<'a> {
     fn new(container: &'a ContainerSummary, no_trunc: bool) -> Self {
-        /// Maximum number of characters of a container's command that `skep ps` shows.
+        /// Maximum numbers of characters of a container's command and of a mount that `skep ps` shows.
         const COMMAND_LEN_MAX: usize = 20;
-        let ContainerSummary { id, image, command, created, .. } = container;
-        let short: String = command.chars().take(COMMAND_LEN_MAX).collect();
-        let command = if no_trunc || short.len() == command.len() { command.clone() } else { short + "…" };
+        const MOUNT_LEN_MAX: usize = 15;
+        let ContainerSummary { id, image, command, created, mounts, .. } = container;
+        let shorten = |text: &str, len_max: usize| match text.chars().count() {
+            len if len > len_max && !no_trunc => text.chars().take(len_max - 1).chain(['…']).collect(),
+            _ => text.to_owned(),
+        };
+        let command = shorten(command, COMMAND_LEN_MAX);
+        let sources = mounts.iter().map(|mount| if mount.name.is_empty() { &mount.source } else { &mount.name });
         let port = |port: &Port| {
             let inner = format!("{}/{}", port.private_port, port.protocol);
             port.public_port
@@ -139,6 +148,10 @@ impl<'a> ContainerRow<'a> {
             labels: &container.labels,
             size: bytes(container.size_rw.unwrap_or(0)),
             names: first_name(container),
+            networks: Vec::from_iter(container.network_settings.networks.keys().cloned()).join(","),
+            mounts: Vec::from_iter(sources.map(|source| shorten(source, MOUNT_LEN_MAX))).join(","),
+            local_volumes: mounts.iter().filter(|mount| mount.driver == "local").count().to_string(),
+            health_status: container.health.as_ref().map_or("", |health| &health.status),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Lists and inspects the volumes of all nodes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 use skep_api_types::managed_volume::{ManagedVolume, ManagedVolumeList, VolumeCopy};
@@ -47,6 +47,9 @@ struct VolumeRow {
     standby: String,
     outdated: String,
     last_backup: String,
+    scope: String,
+    mountpoint: String,
+    labels: BTreeMap<String, String>,
 }
 
 impl VolumeRow {
@@ -58,6 +61,9 @@ impl VolumeRow {
             driver: volume.driver.clone(),
             node: escape_controls(volume.node.as_deref().unwrap_or_default()),
             services: services.join(","),
+            scope: volume.scope.clone(),
+            mountpoint: escape_controls(&volume.mountpoint),
+            labels: volume.labels.clone(),
             ..Self::default()
         };
         let Some(named) = named.filter(|_| volume.cluster_volume.is_none()) else { return row };
