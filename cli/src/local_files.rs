@@ -1,11 +1,12 @@
 //! Gives the reader of Compose files access to the files and variables of this host.
 
+use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
 use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::Context as _;
 use skep_compose::files::ComposeSources;
@@ -52,6 +53,44 @@ impl FileReader for LocalFiles {
 
     fn identity(&self, path: &Path) -> Option<(u64, u64)> {
         fs::metadata(path).ok().filter(Metadata::is_file).map(|file| (file.dev(), file.ino()))
+    }
+}
+
+/// Like [`LocalFiles`], but remembers the content of files, so that a pipe can be read again.
+#[derive(Debug, Default)]
+pub(crate) struct RememberedFiles(Mutex<BTreeMap<PathBuf, Vec<u8>>>);
+
+impl FileReader for RememberedFiles {
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        let mut contents = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if !contents.contains_key(path) {
+            contents.insert(path.to_owned(), LocalFiles.read(path)?);
+        }
+        Ok(contents[path].clone())
+    }
+
+    fn run(&self, dir: &Path, command: &[String]) -> io::Result<Vec<u8>> {
+        LocalFiles.run(dir, command)
+    }
+
+    fn metadata(&self, path: &Path) -> io::Result<FileMetadata> {
+        LocalFiles.metadata(path)
+    }
+
+    fn is_symlink(&self, path: &Path) -> bool {
+        LocalFiles.is_symlink(path)
+    }
+
+    fn list(&self, dir: &Path) -> Vec<PathBuf> {
+        LocalFiles.list(dir)
+    }
+
+    fn resolve_links(&self, path: &Path) -> PathBuf {
+        LocalFiles.resolve_links(path)
+    }
+
+    fn identity(&self, path: &Path) -> Option<(u64, u64)> {
+        LocalFiles.identity(path)
     }
 }
 

@@ -275,6 +275,36 @@ fn stacks_are_deployed_updated_and_removed() {
 }
 
 #[test]
+fn stack_takes_env_files_literally_and_changes_no_running_value_for_that() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    let host = cluster.host(1);
+    let web = "services: {web: {image: skep/whoami, env_file: app.env, environment: {MODE: '${MODE:-live}'}}}";
+    let file = write(host, "stack.yml", web);
+    let dotenv = write(host, ".env", "MODE=development\n");
+    write(host, "app.env", "PASSWORD=k9$Tz7w\n");
+    let deploy = ["stack", "deploy", "--resolve-image", "never", "-c", &file];
+    let variables = |service: &str| {
+        host.ok(&["service", "inspect", "-f", "{{.Spec.TaskTemplate.ContainerSpec.Env}}", service]).trim().to_owned()
+    };
+    host.ok(&[&deploy[..], &["shop"]].concat());
+    assert_eq!(variables("shop_web"), "[MODE=live PASSWORD=k9$Tz7w]");
+
+    // The same files mean other values to Compose.
+    host.ok(&["up", "-f", &file, "-p", "blog"]);
+    assert_eq!(variables("blog_web"), "[MODE=development PASSWORD=k9]");
+    let refusal = host.fails(&[&deploy[..], &["blog"]].concat());
+    assert!(refusal.contains("web: environment.PASSWORD") && refusal.contains("variable MODE"), "{refusal}");
+    assert!(!refusal.contains("k9") && !refusal.contains("development"), "{refusal}");
+
+    write(host, "app.env", "PASSWORD=k9\n");
+    host.ok(&[&deploy[..], &["--env-file", &dotenv, "blog"]].concat());
+    assert_eq!(variables("blog_web"), "[MODE=development PASSWORD=k9]");
+    host.ok(&[&deploy[..], &["--accept-new-values", "blog"]].concat());
+    assert_eq!(variables("blog_web"), "[MODE=live PASSWORD=k9]");
+}
+
+#[test]
 fn removal_waits_for_tasks_that_stop_slowly() {
     require_root!();
     let cluster = TestCluster::swarm(1, 1);

@@ -109,6 +109,30 @@ pub(super) async fn plan(client: &Client, project: ComposeProject, options: &Opt
     send(client, project, options, Action::Plan).await
 }
 
+/// Like [`plan`], but prints nothing and asks no registry. An image only changes if its name does.
+pub(super) async fn outline(client: &Client, project: ComposeProject, options: &Options) -> anyhow::Result<Changes> {
+    let client = &client.for_application(&project.name);
+    let path = format!("{}/plan", application_path(&project.name));
+    let tags = project.services.iter().map(|service| with_default_tag(&service.image));
+    let pinned = tags.map(|tag| (tag.clone(), tag)).collect();
+    let options = Options { style: Style::Stack(ResolveImagePolicy::Never), ..options.clone() };
+    let request = prepare(client, project, &options, Action::Plan, pinned).await?.request;
+    match client.post_json(&path, &request).await {
+        // Only the deployment asks the user.
+        Err(error) if needs_confirmation(&error) => {
+            client.post_json(&path, &DeployRequest { trust: true, ..request }).await
+        }
+        result => result,
+    }
+}
+
+/// Returns the services and objects of a project, in a form that can be compared.
+pub(super) fn content(project: &ComposeProject) -> anyhow::Result<Vec<u8>> {
+    let services = Vec::from_iter(project.services.iter().map(with_payloads));
+    let payloads = [requests(&project.secrets), requests(&project.configs)];
+    Ok(serde_json::to_vec(&(services, payloads, requests(&project.networks), requests(&project.volumes)))?)
+}
+
 async fn send(client: &Client, project: ComposeProject, options: &Options, action: Action) -> anyhow::Result<Changes> {
     let client = &client.for_application(&project.name);
     let value_files = project.value_files.clone();

@@ -82,6 +82,10 @@ pub(super) async fn run(client: &Client, args: SealArgs) -> anyhow::Result<()> {
         let mut sealed = seal(secrets.map(String::into_bytes).collect()).await?.values.into_iter();
         let line = |(name, value): (String, Option<String>)| match value {
             Some(value) if is_secret(&name, &value) => format!("{name}={}", sealed.next().unwrap_or_default()),
+            // A stack would keep the quotes.
+            Some(value) if value.chars().all(|c| c.is_ascii_alphanumeric() || "_.,:/-".contains(c)) => {
+                format!("{name}={value}")
+            }
             Some(value) => format!("{name}='{}'", value.replace('\'', "\\'")),
             None => name,
         };

@@ -1,11 +1,17 @@
 //! `skep stack …`: manages the services, networks, secrets and configs of a Compose file as a unit.
 
+mod dialects;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use serde::Serialize;
 use skep_api_types::application::Application;
 use skep_api_types::service::Service;
+use skep_compose::environment::Dialect;
+use skep_compose::files::{ComposeSources, MergedComposeFiles};
+use skep_compose::host::ComposeHost;
 use skep_compose::project::ComposeProject;
 use skep_compose::scope::{ComposeConversionSettings, DefaultRestartCondition, NAMESPACE_LABEL};
 use tokio::signal::unix::{SignalKind, signal};
@@ -16,7 +22,7 @@ use super::service::{self as services, TaskListArgs, print_tasks};
 use crate::client::Client;
 use crate::converge::release;
 use crate::converge::release::{RolloutArgs, application_path, short_name};
-use crate::local_files::open_sources;
+use crate::local_files::{RememberedFiles, local_host};
 use crate::output::{Filters, ListArgs, print_aligned, print_line, print_warning};
 
 #[derive(clap::Subcommand)]
@@ -62,6 +68,7 @@ pub(crate) enum StackCommand {
 }
 
 #[derive(clap::Args)]
+#[command(mut_arg("env_file", |arg| arg.help("File with variables for the Compose files, such as .env (repeatable)")))]
 pub(crate) struct ComposeFileArgs {
     /// Path to a Compose file, or - to read from stdin; later files override earlier ones
     /// (repeatable)
@@ -69,6 +76,12 @@ pub(crate) struct ComposeFileArgs {
     compose_file: Vec<PathBuf>,
     #[command(flatten)]
     project: ComposeProjectArgs,
+}
+
+impl ComposeFileArgs {
+    fn open(&self, dialect: Dialect, host: &ComposeHost) -> anyhow::Result<ComposeSources> {
+        ComposeSources::open_as(dialect, host.clone(), &self.compose_file, &self.project.env_file)
+    }
 }
 
 #[derive(clap::Args)]
@@ -88,10 +101,30 @@ pub(crate) struct DeployArgs {
     /// at it (admins only)
     #[arg(long)]
     trust: bool,
+    /// Deploy even if running values change only because a stack's files are not read as by 'skep up'
+    #[arg(long)]
+    accept_new_values: bool,
     #[command(flatten)]
     rollout: RolloutArgs,
     /// Name of the stack
     stack: String,
+}
+
+impl DeployArgs {
+    fn convert(&self, sources: &ComposeSources, loaded: &MergedComposeFiles) -> anyhow::Result<ComposeProject> {
+        let settings = ComposeConversionSettings {
+            default_restart: DefaultRestartCondition::Always,
+            profiles: self.files.project.profiles(sources),
+        };
+        let mut project = ComposeProject::read(&self.stack, sources, &settings, loaded)?;
+        project.use_existing_images()?;
+        Ok(project)
+    }
+}
+
+/// Returns this host. A stack's files are read more than once, which a pipe would not allow.
+fn host() -> anyhow::Result<ComposeHost> {
+    Ok(ComposeHost { files: Arc::new(RememberedFiles::default()), ..local_host()? })
 }
 
 pub(crate) async fn run(client: &Client, command: StackCommand) -> anyhow::Result<()> {
@@ -115,7 +148,7 @@ pub(crate) async fn run(client: &Client, command: StackCommand) -> anyhow::Resul
             Ok(())
         }
         StackCommand::Config { files, skip_interpolation } => {
-            let sources = open_sources(&files.compose_file, &files.project.env_file)?;
+            let sources = files.open(Dialect::Stack, &host()?)?;
             let loaded = load_files(&sources, !skip_interpolation)?;
             loaded.check_extensions()?.iter().for_each(print_warning);
             print_line(&loaded.to_yaml()?)
@@ -126,14 +159,9 @@ pub(crate) async fn run(client: &Client, command: StackCommand) -> anyhow::Resul
 async fn deploy_stack(client: &Client, args: DeployArgs) -> anyhow::Result<()> {
     let stack = &args.stack;
     check_name(stack)?;
-    let sources =
-        open_sources(&args.files.compose_file, &args.files.project.env_file)?.with_project_name(Some(stack.clone()));
-    let settings = ComposeConversionSettings {
-        default_restart: DefaultRestartCondition::Always,
-        profiles: args.files.project.profiles(&sources),
-    };
-    let mut project = ComposeProject::read(stack, &sources, &settings, &load_files(&sources, true)?)?;
-    project.use_existing_images()?;
+    let host = host()?;
+    let sources = args.files.open(Dialect::Stack, &host)?;
+    let project = args.convert(&sources, &load_files(&sources, true)?)?;
     let options = Options {
         style: Style::Stack(args.resolve_image),
         with_registry_auth: args.with_registry_auth,
@@ -149,6 +177,9 @@ async fn deploy_stack(client: &Client, args: DeployArgs) -> anyhow::Result<()> {
         rollout: args.rollout.options(Some(&sources.dir))?,
         query: String::new(),
     };
+    if !args.accept_new_values {
+        dialects::refuse_changes(client, &args, &host, &options).await?;
+    }
     let number = deployment::deploy(client, &project, &options).await?.release;
     release::wait(client, stack, number, &args.rollout, &mut signal(SignalKind::interrupt())?).await?;
     // With `--detach`, the last line is the ID of the operation.

@@ -1,4 +1,4 @@
-//! Compares this crate with the recorded answers of `docker compose config`, and generates the
+//! Compares this crate with the recorded answers of `docker compose config` and `docker stack config`, and generates the
 //! table of limitations. `tests/cases/README.md` describes the cases.
 
 use std::collections::BTreeSet;
@@ -8,6 +8,7 @@ use std::{env, fs};
 use serde_json::{Value, json};
 
 use crate::document::clean;
+use crate::environment::Dialect;
 use crate::files::ComposeSources;
 use crate::host::ComposeHost;
 use crate::project::ComposeProject;
@@ -118,19 +119,24 @@ fn read(case: &Case, answer: Option<&Value>) -> anyhow::Result<ComposeProject> {
     }
     let option = |name: &str| Vec::from_iter(case.words.windows(2).filter(|w| w[0] == name).map(|w| w[1].clone()));
     let paths = |name: &str| Vec::from_iter(option(name).into_iter().map(PathBuf::from));
+    let dialect = if case.words.iter().any(|word| word == "stack") { Dialect::Stack } else { Dialect::Compose };
     let (sources, name, profiles) = match answer {
         Some(answer) => {
             let name = answer["name"].as_str().unwrap_or("shop").to_owned();
             (ComposeSources::open(host, &["/answer/a.json".into()], &[])?, Some(name), vec!["*".to_owned()])
         }
         None => {
-            (ComposeSources::open(host, &paths("-f"), &paths("--env-file"))?, option("-p").pop(), option("--profile"))
+            let sources = ComposeSources::open_as(dialect, host, &paths("-f"), &paths("--env-file"))?;
+            (sources, option("-p").pop(), option("--profile"))
         }
     };
     let sources = sources.with_project_name(name);
     let loaded = sources.load(true)?;
     let settings = ComposeConversionSettings {
-        default_restart: DefaultRestartCondition::OnFailure,
+        default_restart: match dialect {
+            Dialect::Compose => DefaultRestartCondition::OnFailure,
+            Dialect::Stack => DefaultRestartCondition::Always,
+        },
         profiles: sources.profiles(&profiles),
     };
     ComposeProject::read(&sources.project_name(None, Some(&loaded))?, &sources, &settings, &loaded)

@@ -11,6 +11,7 @@ use skep_model::container::{
 };
 
 use crate::document::{YamlField, YamlMapReader, YamlValue};
+use crate::environment::Dialect;
 use crate::extra_settings::NOT_IN_STACKS;
 use crate::scheduling::{gpus, reserved_devices};
 use crate::scope::ComposeContext;
@@ -113,10 +114,12 @@ fn labels(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> anyhow::R
 /// Returns the environment variables of `env_file` and `environment`. A variable without a value is
 /// looked up in the project's environment.
 fn environment(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> anyhow::Result<Vec<String>> {
+    let is_stack = scope.environment.dialect == Dialect::Stack;
     let mut own = BTreeMap::new();
     if let Some(field) = keys.take("environment") {
         for (name, value) in field.pairs()? {
-            let value = value.or_else(|| field.node.environment().use_value(&name));
+            let variables = field.node.environment();
+            let value = value.map(|value| variables.fill_empty(&name, value)).or_else(|| variables.use_value(&name));
             own.insert(name, value);
         }
     }
@@ -131,13 +134,13 @@ fn environment(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> anyh
     for field in one_or_many.collect::<anyhow::Result<Vec<_>>>()?.concat() {
         let mut path = None;
         let mut is_required = true;
-        let mut is_raw = false;
+        let mut is_raw = is_stack;
         if field.node.map().is_some() {
             let mut keys = field.keys()?;
             path = keys.take("path").map(|field| field.file_path()).transpose()?;
             is_required = keys.take("required").map_or(Ok(true), |field| field.flag())?;
             is_raw = match keys.text("format")?.as_deref() {
-                None => false,
+                None => is_raw,
                 Some("raw") => true,
                 Some(other) => return Err(field.error_here(format_args!("unknown format {other:?}: use raw"))),
             };
@@ -155,7 +158,8 @@ fn environment(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> anyh
         {
             scope.track_file(&file.path);
             let lookup = |name: &str| {
-                field.node.environment().use_value(name).or_else(|| own.get(name).or_else(|| all.get(name))?.clone())
+                let earlier = own.get(name).or_else(|| all.get(name)).filter(|_| !is_stack);
+                field.node.environment().use_value(name).or_else(|| earlier?.clone())
             };
             let entries = if is_raw {
                 environment::read_raw_file(scope.reader, &file.path)
@@ -171,6 +175,7 @@ fn environment(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> anyh
                 } else {
                     shared.remove(&name);
                 }
+                let value = field.node.environment().fill_empty(&name, value);
                 all.insert(name, Some(value));
             }
         }

@@ -13,8 +13,8 @@ use serde_saphyr::Tagged;
 use skep_model::suggestion::suggest;
 use skep_model::units::{ByteSize, Nanos};
 
-use crate::environment::{ComposeEnvironment, has_sealed_value};
-use crate::interpolation::{VariableLookup, expand};
+use crate::environment::{ComposeEnvironment, Dialect, has_sealed_value};
+use crate::interpolation::{VariableLookup, expand, expand_in_stack};
 use crate::values::{duration, size};
 
 /// Keys of the `deploy` section that are easily put directly into a service by mistake.
@@ -504,27 +504,49 @@ impl<'a> YamlMapReader<'a> {
     }
 }
 
-/// Replaces all variables in the values below `node`. Unset variables become empty strings, and
-/// their names are added to `unset`.
+/// The things that a user should know about the variables in a file.
+#[derive(Debug, Default)]
+pub(crate) struct InterpolationNotes {
+    /// The variables that are used, but not set.
+    pub(crate) unset: Vec<String>,
+    pub(crate) warnings: Vec<String>,
+}
+
+/// Replaces all variables in the values below `node`. Unset variables become empty strings.
 pub(crate) fn interpolate(
     node: &mut YamlNode,
     path: &str,
     lookup: VariableLookup<'_>,
-    unset: &mut Vec<String>,
+    notes: &mut InterpolationNotes,
 ) -> anyhow::Result<()> {
     let child = |key: &str| if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") };
-    let expanded = match &mut node.kind {
-        YamlValue::Scalar(Value::String(text)) if text.contains('$') => expand(text, lookup, unset),
+    let written = match &mut node.kind {
+        YamlValue::Scalar(Value::String(text)) if text.contains('$') => text.clone(),
         YamlValue::Scalar(_) => return Ok(()),
         YamlValue::List(list) => {
             let mut list = list.iter_mut().enumerate();
-            return list.try_for_each(|(index, node)| interpolate(node, &format!("{path}[{index}]"), lookup, unset));
+            return list.try_for_each(|(index, node)| interpolate(node, &format!("{path}[{index}]"), lookup, notes));
         }
         YamlValue::Map(map) => {
-            return map.iter_mut().try_for_each(|(key, node)| interpolate(node, &child(key), lookup, unset));
+            return map.iter_mut().try_for_each(|(key, node)| interpolate(node, &child(key), lookup, notes));
         }
     };
+
+    let environment = node.environment();
+    let expanded = match environment.dialect {
+        Dialect::Compose => expand(&written, lookup, &mut notes.unset),
+        Dialect::Stack => expand_in_stack(&written, lookup, &mut notes.unset),
+    };
     let text = expanded.map_err(|error| node.error_here(path, error.into_message()))?;
+    if environment.dialect == Dialect::Stack
+        && !expand(&written, &|name| environment.get(name), &mut Vec::new()).is_ok_and(|meant| meant == text)
+    {
+        notes.warnings.push(format!(
+            "{}: gets the same value as in 'docker stack deploy', which may not be what you mean: put names in braces, \
+             write $$ for a $, use no variable in a default, and no - after :?",
+            node.location(path)
+        ));
+    }
     if has_sealed_value(&text) && !may_be_sealed(path) {
         return Err(
             node.error_here(path, "this setting cannot be secret: give its variable a value that is not sealed")

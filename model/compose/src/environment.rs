@@ -12,6 +12,16 @@ use crate::interpolation::{InterpolationError, VariableLookup, expand};
 /// The variable with the hash of the commit that is deployed.
 pub const COMMIT_VARIABLE: &str = "SKEP_COMMIT";
 
+/// The client whose rules apply to variables, env files and command lines. The same files mean other values to each.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Dialect {
+    /// `docker compose`.
+    #[default]
+    Compose,
+    /// `docker stack deploy`. It reads no `.env`, and takes the lines of an `env_file` literally.
+    Stack,
+}
+
 /// The record of the values that a project uses. All clones add to the same record.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Usage(Arc<Mutex<UsedValues>>);
@@ -52,6 +62,7 @@ pub(crate) fn is_setting(name: &str) -> bool {
 /// The variables for interpolating Compose files. The client's environment overrides `.env` files.
 #[derive(Clone, Debug, Default)]
 pub struct ComposeEnvironment {
+    pub(crate) dialect: Dialect,
     pub(crate) variables: BTreeMap<String, String>,
     /// The warnings about the env files that were added.
     pub(crate) warnings: Vec<String>,
@@ -78,6 +89,12 @@ impl ComposeEnvironment {
             self.usage.lock().shared.extend(self.shared.get(name).cloned());
         }
         value
+    }
+
+    /// Returns the value that a container gets for a variable. In a stack, the client's variable replaces an empty value.
+    pub(crate) fn fill_empty(&self, name: &str, value: String) -> String {
+        let is_replaced = self.dialect == Dialect::Stack && value.is_empty() && self.variables.contains_key(name);
+        if is_replaced { self.use_value(name).unwrap_or_default() } else { value }
     }
 
     /// Returns the value that an env file has for a variable.
@@ -154,14 +171,23 @@ pub(crate) fn names_in(files: &dyn FileReader, path: &Path) -> BTreeSet<String> 
     entries.into_iter().map(|(name, _)| name).collect()
 }
 
-/// Reads an env file with `format: raw`, whose values have no quotes, comments or variables.
+/// Reads an env file of a stack, or one with `format: raw`. Its values have no quotes, comments or variables.
 pub(crate) fn read_raw_file(files: &dyn FileReader, path: &Path) -> anyhow::Result<Vec<EnvFileEntry>> {
-    let entry = |line: &str| match line.split_once('=') {
-        Some((name, value)) => (name.to_owned(), Some(value.to_owned())),
-        None => (line.to_owned(), None),
-    };
     let text = files.read_text(path)?;
-    Ok(text.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#')).map(entry).collect())
+    let mut entries = Vec::new();
+    for (line, number) in text.trim_prefix('\u{feff}').lines().map(str::trim_start).zip(1..) {
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        let (name, value) = line.split_once('=').map_or((line, None), |(name, value)| (name, Some(value)));
+        anyhow::ensure!(
+            !name.is_empty() && !name.contains([' ', '\t']),
+            "cannot parse {}: line {number}: expected NAME=VALUE, without 'export' and without a space before the =",
+            path.display()
+        );
+        entries.push((name.to_owned(), value.map(str::to_owned)));
+    }
+    Ok(entries)
 }
 
 /// Parses an env file in Compose format. Values may be quoted, and variables are expanded except

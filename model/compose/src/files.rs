@@ -1,6 +1,7 @@
 //! Finds and reads the Compose files of a project, with the files that they include or extend.
 
 mod environments;
+mod stack_overrides;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -9,8 +10,8 @@ use anyhow::Context as _;
 
 pub use self::environments::EnvironmentEntry;
 pub use self::environments::name_in_environment;
-use crate::document::{YamlField, YamlNode, YamlValue, clean, interpolate};
-use crate::environment::{ComposeEnvironment, EnvFile};
+use crate::document::{InterpolationNotes, YamlField, YamlNode, YamlValue, clean, interpolate};
+use crate::environment::{ComposeEnvironment, Dialect, EnvFile};
 use crate::extensions;
 use crate::host::{ComposeHost, FileReader};
 use crate::merge::{merge, remove_inherited, settle};
@@ -48,7 +49,7 @@ pub struct MergedComposeFiles {
     pub files: Vec<PathBuf>,
     /// The variables that were replaced with an empty string, because they are not set.
     pub unset_variables: Vec<String>,
-    /// The warnings about the `.env` files.
+    /// The warnings about variables and `.env` files.
     pub warnings: Vec<String>,
 }
 
@@ -92,6 +93,17 @@ impl ComposeSources {
     /// Selects `files`, or the Compose files of the current directory if `files` is empty. Reads
     /// variables from `env_files`, by default from `.env`.
     pub fn open(host: ComposeHost, files: &[PathBuf], env_files: &[PathBuf]) -> anyhow::Result<Self> {
+        Self::open_as(Dialect::Compose, host, files, env_files)
+    }
+
+    /// Like [`open`](Self::open), with the rules of a client. A stack has no default for `env_files`. Docker's stacks
+    /// lack this option, so its files always have the syntax of Compose.
+    pub fn open_as(
+        dialect: Dialect,
+        host: ComposeHost,
+        files: &[PathBuf],
+        env_files: &[PathBuf],
+    ) -> anyhow::Result<Self> {
         let reader = &*host.files;
         let current = &host.current_dir;
         let absolute = |path: &Path| if path == Path::new("-") { path.to_owned() } else { clean(&current.join(path)) };
@@ -100,15 +112,20 @@ impl ComposeSources {
         };
         let mut files: Vec<PathBuf> = files.iter().map(|path| absolute(path)).collect();
         let mut env_files: Vec<PathBuf> = env_files.iter().map(|path| absolute(path)).collect();
-        let mut environment = ComposeEnvironment { variables: host.variables.clone(), ..ComposeEnvironment::default() };
-        if let Some(list) = environment.get("COMPOSE_ENV_FILES").filter(|list| !list.is_empty() && env_files.is_empty())
+        let mut environment =
+            ComposeEnvironment { dialect, variables: host.variables.clone(), ..ComposeEnvironment::default() };
+        let has_default = dialect == Dialect::Compose;
+        if has_default
+            && env_files.is_empty()
+            && let Some(list) = environment.get("COMPOSE_ENV_FILES").filter(|list| !list.is_empty())
         {
             env_files = list.split(',').map(|path| absolute(Path::new(path))).collect();
         }
         environment.add_files(reader, &Vec::from_iter(env_files.iter().cloned().map(EnvFile::own)))?;
         let is_disabled = |value: String| matches!(value.to_lowercase().as_str(), "1" | "t" | "true");
-        let reads_default =
-            env_files.is_empty() && !environment.get("COMPOSE_DISABLE_ENV_FILE").is_some_and(is_disabled);
+        let reads_default = has_default
+            && env_files.is_empty()
+            && !environment.get("COMPOSE_DISABLE_ENV_FILE").is_some_and(is_disabled);
         let default_in = |dir: &Path| {
             Vec::from_iter(
                 Some(dir.join(".env")).filter(|path| reads_default && reader.is_file(path)).map(EnvFile::own),
@@ -166,9 +183,10 @@ impl ComposeSources {
         &self.files
     }
 
-    /// Sets the name from the command line, which the files see as `COMPOSE_PROJECT_NAME`.
+    /// Sets the name from the command line, which the files see as `COMPOSE_PROJECT_NAME`. A stack's files do not.
     #[must_use]
     pub fn with_project_name(mut self, name: Option<String>) -> Self {
+        let name = name.filter(|_| self.environment.dialect == Dialect::Compose);
         self.environment.variables.extend(name.map(|name| (NAME_VARIABLE.to_owned(), name)));
         self
     }
@@ -211,7 +229,7 @@ impl ComposeSources {
             variant: &self.variant,
             environment: self.environment.clone(),
             interpolates,
-            unset: Vec::new(),
+            notes: InterpolationNotes::default(),
             texts: BTreeMap::new(),
             including: Vec::new(),
             included_env_files: Vec::new(),
@@ -228,20 +246,20 @@ impl ComposeSources {
             name = documents.iter().rev().find_map(|document| document.map()?.get("name")).cloned().or(name);
         }
         if let Some(name) = name.as_mut().filter(|_| interpolates) {
-            interpolate(name, "name", &|name| self.environment.get(name), &mut Vec::new())?;
+            interpolate(name, "name", &|name| self.environment.get(name), &mut InterpolationNotes::default())?;
         }
         let name = name.as_ref().map(|node| YamlField { path: "name".to_owned(), node }.text()).transpose()?;
-        reader
-            .environment
-            .variables
-            .insert(NAME_VARIABLE.to_owned(), self.name_with(name.filter(|name| !name.is_empty())));
+        if self.environment.dialect == Dialect::Compose {
+            let name = self.name_with(name.filter(|name| !name.is_empty()));
+            reader.environment.variables.insert(NAME_VARIABLE.to_owned(), name);
+        }
         let content = reader.read_all(&self.files, &self.dir)?;
         let files = reader.texts.into_keys().filter(|path| path.is_absolute()).collect();
         Ok(MergedComposeFiles {
             content,
             files,
-            unset_variables: reader.unset,
-            warnings: self.environment.warnings.clone(),
+            unset_variables: reader.notes.unset,
+            warnings: [self.environment.warnings.clone(), reader.notes.warnings].concat(),
         })
     }
 }
@@ -263,8 +281,7 @@ struct ComposeReader<'a> {
     variant: &'a Variant,
     environment: ComposeEnvironment,
     interpolates: bool,
-    /// Variables that are used, but not set.
-    unset: Vec<String>,
+    notes: InterpolationNotes,
     /// The content of each file. The standard input can only be read once.
     texts: BTreeMap<PathBuf, String>,
     /// The stack of files whose `include` section is being read, used to detect cycles.
@@ -289,6 +306,9 @@ impl ComposeReader<'_> {
                     }
                 }
                 let mut all = match merged {
+                    Some(before) if self.interpolates && self.environment.dialect == Dialect::Stack => {
+                        stack_overrides::merge_files(&*self.host.files, before, file)
+                    }
                     Some(before) => merge(&[], before, file),
                     None => file,
                 };
@@ -316,7 +336,7 @@ impl ComposeReader<'_> {
     fn parse(&mut self, path: &Path, dir: &Path) -> anyhow::Result<Vec<YamlNode>> {
         let mut documents = self.documents(path, dir)?;
         for document in documents.iter_mut().filter(|_| self.interpolates) {
-            interpolate(document, "", &|name| self.environment.use_value(name), &mut self.unset)?;
+            interpolate(document, "", &|name| self.environment.use_value(name), &mut self.notes)?;
         }
         Ok(documents)
     }
@@ -399,7 +419,7 @@ impl ComposeReader<'_> {
         }
         let dir = dir.unwrap_or_else(|| first.parent().unwrap_or_else(|| Path::new("/")).to_owned());
         let is_required = !env_files.is_empty();
-        if !is_required {
+        if !is_required && self.environment.dialect == Dialect::Compose {
             env_files.push(dir.join(".env"));
         }
         let mut chosen = Vec::new();

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::document::{YamlNode, interpolate};
+use crate::document::{InterpolationNotes, YamlNode, interpolate};
 use crate::environment::ComposeEnvironment;
 use crate::files::{ComposeSources, MergedComposeFiles};
 use crate::host::ComposeHost;
@@ -24,7 +24,7 @@ fn fuzz_compose_files() {
         let parse = |text| YamlNode::parse("compose.yaml", dir, text, &ComposeEnvironment::default());
         let Some(mut file) = parse(text).ok().and_then(|mut documents| documents.pop()) else { return };
         let lookup = |name: &str| (name == "TAG").then(|| "1.27".to_owned());
-        if interpolate(&mut file, "", &lookup, &mut Vec::new()).is_err() {
+        if interpolate(&mut file, "", &lookup, &mut InterpolationNotes::default()).is_err() {
             return;
         }
         // The output of `stack config` must be equivalent to the file.

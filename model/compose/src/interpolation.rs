@@ -19,6 +19,7 @@ impl InterpolationError {
     }
 }
 
+/// Replaces the variables in `text` as `docker compose` does. Adds the names of unset ones to `unset`.
 pub(crate) fn expand(
     text: &str,
     lookup: VariableLookup<'_>,
@@ -45,6 +46,76 @@ pub(crate) fn expand(
     }
     expanded.push_str(rest);
     Ok(expanded)
+}
+
+/// Like [`expand`], with the rules of `docker stack deploy`.
+///
+/// These include its accidents, because a running stack may have a password that comes from one: `$NAME-text` is
+/// `${NAME-text}`, and only the last variable of a text can fail. Earlier ones are left out instead.
+pub(crate) fn expand_in_stack(
+    text: &str,
+    lookup: VariableLookup<'_>,
+    unset: &mut Vec<String>,
+) -> Result<String, InterpolationError> {
+    let mut expanded = String::new();
+    let mut error = None;
+    let mut rest = text;
+    while let Some((before, after)) = rest.split_once('$') {
+        expanded.push_str(before);
+        if let Some(after) = after.strip_prefix('$') {
+            expanded.push('$');
+            rest = after;
+            continue;
+        }
+
+        let found = match after.strip_prefix('{') {
+            Some(inner) => split_expression(inner).and_then(|(found, tail)| Some((found, tail.strip_prefix('}')?))),
+            None => split_expression(after),
+        };
+        let Some((expression, tail)) = found else {
+            let rule = "a stack only knows $NAME, ${NAME}, ${NAME:-default} and ${NAME:?reason}";
+            error = Some(InterpolationError::Syntax(format!("invalid interpolation format: {rule}; write $$ for a $")));
+            rest = after;
+            continue;
+        };
+        error = substitute_in_stack(expression, lookup, unset).map(|value| expanded.push_str(&value)).err();
+        rest = tail;
+    }
+    error.map_or(Ok(expanded + rest), Err)
+}
+
+/// Splits `text` after the expression at its start, such as `NAME` or `NAME:-default`. A default ends before the first `}`.
+fn split_expression(text: &str) -> Option<(&str, &str)> {
+    let len = name_len(text);
+    if len == 0 {
+        return None;
+    }
+    let has_operator = text[len..].trim_prefix(':').starts_with(['-', '?']);
+    Some(text.split_at(if has_operator { text.find('}').unwrap_or(text.len()) } else { len }))
+}
+
+/// Returns the value of an expression in a stack. Defaults contain no variables.
+fn substitute_in_stack(
+    expression: &str,
+    lookup: VariableLookup<'_>,
+    unset: &mut Vec<String>,
+) -> Result<String, InterpolationError> {
+    // Docker looks for the operators in this order, so `${NAME:?set-it}` has the default "it".
+    for operator in [":-", "-", ":?", "?"] {
+        let Some((name, text)) = expression.split_once(operator) else { continue };
+        let value = if name_len(name) == name.len() { lookup(name) } else { None };
+        return match value.filter(|value| !value.is_empty() || !operator.starts_with(':')) {
+            Some(value) => Ok(value),
+            None if operator.ends_with('-') => Ok(text.to_owned()),
+            None => Err(missing(name, text)),
+        };
+    }
+    Ok(value_or_empty(expression, lookup, unset))
+}
+
+fn missing(name: &str, reason: &str) -> InterpolationError {
+    let reason = if reason.is_empty() { "set it" } else { reason };
+    InterpolationError::Required(format!("required variable {name} is missing a value: {reason}"))
 }
 
 /// Returns the length of the variable name at the start of `text`, or 0 if there is none.
@@ -98,13 +169,7 @@ fn substitute(inner: &str, lookup: VariableLookup<'_>, unset: &mut Vec<String>) 
         (Some('-'), None) => expand(&rule[1..], lookup, unset),
         (Some('+'), Some(_)) => expand(&rule[1..], lookup, unset),
         (Some('+'), None) => Ok(String::new()),
-        (Some('?'), None) => {
-            let reason = expand(&rule[1..], lookup, unset)?;
-            Err(InterpolationError::Required(format!(
-                "required variable {name} is missing a value: {}",
-                if reason.is_empty() { "set it" } else { &reason }
-            )))
-        }
+        (Some('?'), None) => Err(missing(name, &expand(&rule[1..], lookup, unset)?)),
         _ => Err(InterpolationError::Syntax(format!(
             "invalid interpolation format \"${{{inner}}}\": use ${{{name}}}, or add :-, :? or :+ and a text to the name"
         ))),

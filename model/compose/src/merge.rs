@@ -183,7 +183,7 @@ fn merge_hosts(mut base: YamlNode, over: YamlNode) -> (YamlNode, YamlNode) {
 }
 
 /// Converts a list of `KEY=VALUE` to a map. Other values are returned unchanged.
-fn as_map(node: YamlNode) -> YamlNode {
+pub(crate) fn as_map(node: YamlNode) -> YamlNode {
     let YamlValue::List(list) = &node.kind else { return node };
     let entries = list.iter().map(|node| {
         let text = as_text(node);
@@ -208,7 +208,7 @@ fn as_dependencies(node: YamlNode) -> YamlNode {
 }
 
 /// Converts a single value to a list. Other values are returned unchanged.
-fn as_list(node: YamlNode) -> YamlNode {
+pub(crate) fn as_list(node: YamlNode) -> YamlNode {
     let YamlValue::Scalar(_) = &node.kind else { return node };
     node.with_kind(YamlValue::List(vec![node.clone()]))
 }

@@ -107,6 +107,33 @@ pub(crate) fn command_words(text: &str) -> anyhow::Result<(Vec<String>, &str)> {
     Ok((words, ""))
 }
 
+/// Splits the `command` or `entrypoint` of a service as `docker stack deploy` does. Operators such as `>` are ordinary
+/// characters, a word that starts with `#` begins a comment, and a backslash only protects the next character.
+pub(crate) fn stack_command_words(text: &str) -> anyhow::Result<Vec<String>> {
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut closing = None;
+    let mut chars = text.chars();
+    while let Some(letter) = chars.next() {
+        match (closing, letter) {
+            (None | Some('"'), '\\') => {
+                word.get_or_insert_default().push(chars.next().context("the command ends with a backslash")?);
+            }
+            (Some(quote), _) if quote == letter => closing = None,
+            (None, '"' | '\'') => {
+                closing = Some(letter);
+                word.get_or_insert_default();
+            }
+            (None, ' ' | '\t' | '\r' | '\n') => words.extend(word.take()),
+            (None, '#') if word.is_none() => _ = chars.find(|&letter| letter == '\n'),
+            _ => word.get_or_insert_default().push(letter),
+        }
+    }
+    anyhow::ensure!(closing.is_none(), "missing closing quote: if it is in a variable, write the command as a list");
+    words.extend(word);
+    Ok(words)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,12 +3,16 @@
 use serde_json::Value;
 
 use crate::document::{YamlField, YamlValue};
+use crate::environment::Dialect;
 use crate::scope::ComposeContext;
-use crate::values::command_words;
+use crate::values::{command_words, stack_command_words};
 
 /// Parses a command line: a list, or a string that is split as in a shell.
 pub(crate) fn command(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Result<Vec<String>> {
     match &field.node.kind {
+        YamlValue::Scalar(_) if scope.environment.dialect == Dialect::Stack => {
+            field.with_location(stack_command_words(&field.text()?))
+        }
         YamlValue::Scalar(_) => {
             let text = field.text()?;
             let (words, rest) = field.with_location(command_words(&text))?;

@@ -8,6 +8,7 @@ use std::{fs, io};
 
 use anyhow::{Context as _, ensure};
 use skep_adoption::{Kind, Plan, Workload, compose_file, differences};
+use skep_compose::environment::Dialect;
 use skep_compose::files::ComposeSources;
 use skep_compose::host::{FileKind, FileMetadata, FileReader};
 use skep_compose::project::ComposeProject;
@@ -83,7 +84,9 @@ impl Reader<'_> {
             host.files = Arc::new(new.clone());
         }
         let name = &self.plan.application;
-        let sources = ComposeSources::open(host, paths, &self.env_files)?.with_project_name(Some(name.clone()));
+        let dialect = if is_stack { Dialect::Stack } else { Dialect::Compose };
+        let sources =
+            ComposeSources::open_as(dialect, host, paths, &self.env_files)?.with_project_name(Some(name.clone()));
         let loaded = sources.load(true)?;
         let mut profiles = self.args.project.profiles(&sources);
         let running = self.plan.services.iter().map(|service| service.member).filter(|member| member.is_running());

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use super::{ComposeSources, FILE_NAMES};
-use crate::document::{YamlField, YamlNode, YamlValue, clean, interpolate};
+use crate::document::{InterpolationNotes, YamlField, YamlNode, YamlValue, clean, interpolate};
 use crate::environment::{ComposeEnvironment, EnvFile, is_setting};
 use crate::extensions::shape::Parse as _;
 use crate::extensions::syntax::EnvironmentKeys;
@@ -42,7 +42,7 @@ impl ComposeSources {
             }
         }
         if let Some(node) = &mut found {
-            interpolate(node, &keys.join("."), &|name| self.environment.get(name), &mut Vec::new())?;
+            interpolate(node, &keys.join("."), &|name| self.environment.get(name), &mut InterpolationNotes::default())?;
         }
         Ok(found)
     }
@@ -211,7 +211,8 @@ impl ComposeSources {
             let items = if let YamlValue::List(items) = &setting.kind { items.clone() } else { vec![setting.clone()] };
             for item in items {
                 let mut node = item.map().and_then(|keys| keys.get("path")).unwrap_or(&item).clone();
-                let expanded = interpolate(&mut node, "", &|name| self.environment.get(name), &mut Vec::new());
+                let expanded =
+                    interpolate(&mut node, "", &|name| self.environment.get(name), &mut InterpolationNotes::default());
                 found.extend(expanded.and_then(|()| YamlField { path: String::new(), node: &node }.file_path()));
             }
         }
