@@ -23,7 +23,7 @@ use crate::client::Client;
 use crate::converge::release;
 use crate::converge::release::{RolloutArgs, application_path, short_name};
 use crate::local_files::{RememberedFiles, local_host};
-use crate::output::{Filters, ListArgs, print_aligned, print_line, print_warning};
+use crate::output::{Filters, ListArgs, print_aligned, print_text, print_warning};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum StackCommand {
@@ -151,7 +151,7 @@ pub(crate) async fn run(client: &Client, command: StackCommand) -> anyhow::Resul
             let sources = files.open(Dialect::Stack, &host()?)?;
             let loaded = load_files(&sources, !skip_interpolation)?;
             loaded.check_extensions()?.iter().for_each(print_warning);
-            print_line(&loaded.to_yaml()?)
+            print_text(&loaded.to_yaml()?)
         }
     }
 }

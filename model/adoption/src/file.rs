@@ -25,6 +25,9 @@ pub fn compose_file(plan: &Plan<'_>, local_dir: Option<&Path>) -> Export {
     for service in plan.services.iter().filter(|service| !plan.is_idle(service)) {
         let mut spec = service.spec.clone();
         let container = &mut Arc::make_mut(&mut spec.task_template).container;
+        if service.member.service.is_none() {
+            container.escape_templates();
+        }
         if container.image.starts_with("sha256:") || skep_model::id::is_container_id(&container.image) {
             container.image = format!("{}-{}", plan.application, service.member.key).to_lowercase();
         }

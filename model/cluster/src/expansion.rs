@@ -137,12 +137,29 @@ impl ContainerSpec {
     /// the container.
     pub fn escape_foreign_templates(&mut self, context: &TemplateContext) {
         for text in self.templates_mut() {
-            // A valid template may have actions without a field, such as `{{end}}`.
-            if !actions(text).any(names_context) || render(text, &context.0).is_err() {
-                let escape = |action| if names_context(action) { "{{" } else { ESCAPED_BRACES };
-                let before = text.split("{{").take(1);
-                *text = before.chain(actions(text).flat_map(|action| [escape(action), action])).collect();
+            *text = escape_foreign(text, context);
+        }
+    }
+
+    /// Reverses [`escape_foreign_templates`](Self::escape_foreign_templates): after that function, the container gets the
+    /// same values as now.
+    pub fn unescape_foreign_templates(&mut self, context: &TemplateContext) {
+        for text in self.templates_mut() {
+            let plain = text.replace(ESCAPED_BRACES, "{{");
+            if escape_foreign(&plain, context) == *text {
+                *text = plain;
+            } else if escape_foreign(text, context) != *text && render(text, &context.0).is_ok() {
+                // A template such as `{{ "a" }}` is only evaluated if it refers to the task, so add an action that prints
+                // nothing. It must not follow a brace directly.
+                text.push_str(if text.ends_with('{') { " {{- if .Task.ID}}{{end}}" } else { "{{if .Task.ID}}{{end}}" });
             }
+        }
+    }
+
+    /// Escapes all templates. This is for the values of a plain container, in which `{{` means nothing.
+    pub fn escape_templates(&mut self) {
+        for text in self.templates_mut() {
+            *text = escape(text);
         }
     }
 
@@ -166,6 +183,16 @@ const ESCAPED_BRACES: &str = r#"{{"{{"}}"#;
 #[must_use]
 pub fn escape(text: &str) -> String {
     text.replace("{{", ESCAPED_BRACES)
+}
+
+fn escape_foreign(text: &str, context: &TemplateContext) -> String {
+    // A valid template may have actions without a field, such as `{{end}}`.
+    if actions(text).any(names_context) && render(text, &context.0).is_ok() {
+        return text.to_owned();
+    }
+    let escape = |action| if names_context(action) { "{{" } else { ESCAPED_BRACES };
+    let before = text.split("{{").take(1);
+    before.chain(actions(text).flat_map(|action| [escape(action), action])).collect()
 }
 
 /// Returns the text after each `{{`, up to the next one.

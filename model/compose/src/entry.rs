@@ -87,11 +87,17 @@ impl Entry {
     pub(crate) fn to_yaml(&self) -> anyhow::Result<String> {
         let mut value = Value::Object(self.0.clone());
         escape_variables(&mut value);
-        Ok(serde_saphyr::to_string(&value)?)
+        yaml_text(&value)
     }
 }
 
-fn escape_variables(value: &mut Value) {
+/// Formats a value as YAML. Texts are never blocks, whose meaning depends on their indentation and on the lines after them.
+pub(crate) fn yaml_text(value: &Value) -> anyhow::Result<String> {
+    Ok(serde_saphyr::to_string_with_options(value, serde_saphyr::ser_options! { prefer_block_scalars: false })?)
+}
+
+/// Writes each `$` in the texts as `$$`. Keys have no variables.
+pub(crate) fn escape_variables(value: &mut Value) {
     match value {
         Value::String(text) => *text = text.replace('$', "$$"),
         Value::Array(items) => items.iter_mut().for_each(escape_variables),

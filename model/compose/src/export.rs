@@ -8,6 +8,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use serde_json::Value;
 use skep_api_types::network::NetworkCreate;
@@ -15,6 +16,7 @@ use skep_model::ServiceSpec;
 use skep_model::TaskSpec;
 use skep_model::anonymous_volumes::SERVICE_LABEL;
 use skep_model::container::{FileTarget, Mount, MountKind};
+use skep_model::expansion::TemplateContext;
 use skep_model::schedule::Schedule;
 use skep_model::service::Dependency;
 use skep_model::service::DependencyCondition;
@@ -48,13 +50,18 @@ struct Writer<'a> {
 }
 
 impl Export {
+    /// Returns the file for `skep up`.
     pub fn to_yaml(&self) -> anyhow::Result<String> {
         let mut writer = Writer { export: self, sections: BTreeMap::new() };
         let mut services = Vec::new();
         let mut jobs = Vec::new();
         for spec in &self.services {
+            let mut spec = spec.clone();
+            let context = TemplateContext::sample(&spec.name, &spec.labels);
+            Arc::make_mut(&mut spec.task_template).container.unescape_foreign_templates(&context);
+
             let mut one = Entry::default();
-            one.insert(&self.key(&spec.name), writer.service(spec));
+            one.insert(&self.key(&spec.name), writer.service(&spec));
             let text = one.to_yaml()?;
             let is_job = spec.schedule.as_ref().is_some_and(Schedule::has_compose_rules);
             let section = if is_job { &mut jobs } else { &mut services };

@@ -1,6 +1,7 @@
 //! Finds and reads the Compose files of a project, with the files that they include or extend.
 
 mod environments;
+mod printing;
 mod stack_overrides;
 
 use std::collections::BTreeMap;
@@ -45,6 +46,9 @@ pub struct ComposeSources {
 #[derive(Debug)]
 pub struct MergedComposeFiles {
     pub(crate) content: YamlNode,
+    /// The directory of the project.
+    pub(crate) dir: PathBuf,
+    pub(crate) is_interpolated: bool,
     /// All files that were read.
     pub files: Vec<PathBuf>,
     /// The variables that were replaced with an empty string, because they are not set.
@@ -78,8 +82,9 @@ impl MergedComposeFiles {
         extensions::check_project(&YamlField { path: String::new(), node: &self.content })
     }
 
+    /// Returns one Compose file that means the same, if it is in the directory of the project.
     pub fn to_yaml(&self) -> anyhow::Result<String> {
-        Ok(serde_saphyr::to_string(&self.content)?.trim_end().to_owned())
+        printing::to_yaml(&self.content, &self.dir, self.is_interpolated)
     }
 
     /// Returns the project name from the top-level `name` key.
@@ -257,6 +262,8 @@ impl ComposeSources {
         let files = reader.texts.into_keys().filter(|path| path.is_absolute()).collect();
         Ok(MergedComposeFiles {
             content,
+            dir: self.dir.clone(),
+            is_interpolated: interpolates,
             files,
             unset_variables: reader.notes.unset,
             warnings: [self.environment.warnings.clone(), reader.notes.warnings].concat(),

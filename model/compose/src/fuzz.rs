@@ -28,7 +28,7 @@ fn fuzz_compose_files() {
             return;
         }
         // The output of `stack config` must be equivalent to the file.
-        let printed = serde_saphyr::to_string(&file).unwrap();
+        let printed = crate::entry::yaml_text(&json(&file)).unwrap();
         let again = parse(&printed).unwrap_or_else(|error| panic!("{error}\n{printed}"));
         assert_eq!(again.first().map(json).unwrap_or_default(), json(&file), "{printed}");
         // Merging the same file again must not change the result.
@@ -54,7 +54,14 @@ fn check_networks(content: YamlNode) {
         "stack",
         &sources,
         &settings,
-        &MergedComposeFiles { content, files: Vec::new(), unset_variables: Vec::new(), warnings: Vec::new() },
+        &MergedComposeFiles {
+            content,
+            dir: sources.dir.clone(),
+            is_interpolated: true,
+            files: Vec::new(),
+            unset_variables: Vec::new(),
+            warnings: Vec::new(),
+        },
     ) else {
         return;
     };

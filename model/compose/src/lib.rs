@@ -60,6 +60,8 @@ mod comparison;
 #[cfg(test)]
 mod fuzz;
 #[cfg(test)]
+mod round_trips;
+#[cfg(test)]
 mod tests;
 
 // Only the tests use it, but Cargo has no optional dev-dependencies.
