@@ -28,7 +28,7 @@ PARTS =
 UPGRADE_FROM = 044ac5bd
 SECONDS ?= 60
 
-.PHONY: help build install packages dist try-readme try-examples try-arm64 try-reboots client-check macos-check demo demo-shell docs check test test-all soak fuzz compare-compose grpc format dependencies shellcheck lint bench clean
+.PHONY: help build install packages dist try-readme try-examples try-arm64 try-reboots client-check macos-check demo demo-shell docs check test test-all soak fuzz compare-compose compare-templates grpc format dependencies shellcheck lint bench clean
 
 help: ## List the targets
 	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
@@ -98,13 +98,19 @@ fuzz: ## Search for inputs that break parsers: make fuzz SECONDS=60 (per target)
 	@scripts/bootstrap fuzz
 	scripts/fuzz $(SECONDS)
 
-compare-compose: ## Record the answers of docker compose 5 again, and compare on random files
+compare-compose: ## Record the answers of docker compose 5 and docker stack again, and compare on random files
 	@scripts/bootstrap build
 	@mkdir -p target
 	scripts/record-compose model/compose/tests/cases/*.txt
 	scripts/record-compose --generate $(or $(SEED),1) 500 target/generated-compose.txt
 	SKEP_UPDATE_DOCS=1 SKEP_GENERATED_CASES=$(CURDIR)/target/generated-compose.txt \
 		cargo test --locked --package skep-compose comparison
+
+compare-templates: ## Compare random Go templates with the results of docker
+	@scripts/bootstrap build
+	@mkdir -p target
+	scripts/record-templates $(or $(SEED),2) 2000 >target/generated-templates.jsonl
+	SKEP_GENERATED_CASES=$(CURDIR)/target/generated-templates.jsonl cargo test --locked --package skep-go-template --test recorded
 
 grpc: ## Regenerate the gRPC code after a change to a .proto file
 	@scripts/bootstrap build
