@@ -262,7 +262,7 @@ fn swarm_moves_and_docker_is_uninstalled() {
     assert_has(&manager.shell("docker service ls"), &["blog_web replicated 1/1", "shop_web replicated 0/0"]);
     manager.shell("skep adopt --undo --yes -p shop");
     check(sites[0]);
-    assert!(!manager.shell("docker service inspect shop_web shop_agent").contains("moved-to-skep"));
+    assert!(!manager.shell("docker service inspect -f '{{json .Spec}}' shop_web shop_agent").contains("moved-to-skep"));
     assert_has(&manager.shell("skep adopt --yes --all"), &["Skep runs blog, shop now"]);
     assert_has(&manager.shell("cd blog; skep up"), &["No changes"]);
     sites.into_iter().for_each(check);

@@ -187,7 +187,7 @@ fn copy_of_a_directory_has_the_mounts_below_it() {
     for _ in ["running", "stopped"] {
         for source in ["/app", "/app/.", "/"] {
             let dir = if source == "/" { "copy/app" } else { "copy" };
-            let copied = shell.ok(&format!("rm -rf copy; skep cp app:{source} copy; cd {dir}; {read}"));
+            let copied = shell.ok(&format!("rm -rf copy; skep cp app:{source} copy >/dev/null 2>&1; cd {dir}; {read}"));
             assert_eq!(copied.trim(), "own data inner shared bound single", "{source}");
         }
         assert_eq!(shell.ok("skep cp app:/app - | tar -t | sort | uniq -d"), "", "no name appears twice");

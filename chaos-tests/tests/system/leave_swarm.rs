@@ -183,7 +183,9 @@ fn swarm_with_traefik_moves_in_one_switch_or_not_at_all() {
         assert_has(&failed, &["have not moved: service blog_web failed", "Docker has them again"]);
     });
     assert_no_loss(&dockers[2].shell("cat docker/data/volumes/store_rows/_data/rows"), &confirmed);
-    assert!(!manager.shell("docker service inspect $(docker service ls -q)").contains("moved-to-skep"));
+    assert!(
+        !manager.shell("docker service inspect -f '{{json .Spec}}' $(docker service ls -q)").contains("moved-to-skep")
+    );
 
     for options in ["", "--routes"] {
         let mut printed = String::new();

@@ -217,6 +217,6 @@ fn monitoring_tools_find_a_docker_with_its_files() {
 
     shell.ok("skep restart app; skep stop app");
     let events =
-        shell.ok("skep events --since 0 --until $(($(date +%s) + 1)) --filter event=die --filter container=app");
+        shell.ok("skep events --since 1h --until $(($(date +%s) + 1)) --filter event=die --filter container=app");
     assert_eq!(Vec::from_iter(events.lines().map(|line| line.contains("restarting=true"))), [true, false], "{events}");
 }

@@ -114,7 +114,8 @@ impl<'a> Part<'a> {
         mut plan: Plan<'a>,
         routes: Routes,
     ) -> anyhow::Result<Self> {
-        let mut files = Files::choose(args, &plan, application, survey.local)?;
+        let mut files =
+            Files::choose(args, &plan, &application.workloads, application.old_name.as_deref(), survey.local)?;
         let local = survey.local.filter(|_| files.is_local);
         let mut request = plan.request(&mut files.project, local, &Path::is_dir);
         add_secrets(client, &mut plan, &files.project, routes, &mut request).await?;

@@ -69,17 +69,6 @@ impl LocalNetworks {
         *self.closed_web_ports.lock().expect("no thread panics while holding the lock") = command;
     }
 
-    /// Adapts the rules that keep the host from routing to its current interfaces and firewalls.
-    pub(super) async fn guard_routing(&self) {
-        let routing = self.routing.clone();
-        drop(tokio::task::spawn_blocking(move || routing.apply()).await);
-    }
-
-    /// Returns why neighbours can use the host as a router, unless it is meant to be one.
-    pub fn open_routing(&self) -> Option<String> {
-        self.routing.problem()
-    }
-
     /// Returns the command that opens the ports 80 and 443, if a firewall of the host blocks them for all clients.
     pub fn closed_web_ports(&self) -> Option<&'static str> {
         *self.closed_web_ports.lock().expect("no thread panics while holding the lock")

@@ -55,7 +55,7 @@ pub async fn guard<T: Send + Sync + 'static>(owner: Weak<T>, networks: fn(&T) ->
             () = retry => retry_delay = (2 * retry_delay).min(RETRY_DELAY_MAX),
         }
         let Some(owner) = owner.upgrade() else { return };
-        networks(&owner).guard_routing().await;
+        networks(&owner).routing.clone().refresh().await;
         networks(&owner).allow_in_other_firewalls().await;
         if let Err(error) = networks(&owner).restore_cluster_tables().await {
             tracing::error!(

@@ -46,6 +46,7 @@ pub use published_port::PublishedPort;
 pub use records::load_networks;
 pub use removal::remove_all;
 pub use repairs::repair_interfaces;
+pub use routing::RoutingGuard;
 use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec, RouteMessageBuilder};
 use skep_errors::with_causes;
 use skep_host_net::conntrack::keep_half_closed_connections;
@@ -67,7 +68,6 @@ use crate::forwarder::{PortProxy, host_port_problem};
 use crate::lease::{AddressLease, LeasedEndpoint, pick_address, pick_address_v6, pick_ports, taken_addresses};
 use crate::links::{create_bridge, create_veth, host_link};
 use crate::names::LinksByNetwork;
-use crate::routing::RoutingGuard;
 use crate::ruleset::TABLE;
 
 /// The prefix length of link-local addresses (RFC 3927).
@@ -107,7 +107,7 @@ pub struct LocalNetworks {
     closed_web_ports: Mutex<Option<&'static str>>,
     /// The changes by other programs that the daemon has undone, each with the time of its last repair.
     repairs: Mutex<BTreeMap<String, SystemTime>>,
-    routing: Arc<RoutingGuard>,
+    pub routing: Arc<RoutingGuard>,
     opens_firewalls: bool,
     is_ipv6_only: bool,
     /// The interface indexes of the bridges that were set up since the daemon's start, by network

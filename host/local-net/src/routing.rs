@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
@@ -36,7 +36,7 @@ struct Record {
 
 /// The rules for packets that only pass through the host.
 #[derive(Debug)]
-pub(super) struct RoutingGuard {
+pub struct RoutingGuard {
     record: Record,
     changes_firewalls: bool,
     /// Held while the rules change.
@@ -85,12 +85,16 @@ impl RoutingGuard {
     }
 
     /// Returns why neighbours can use the host as a router, unless it is meant to be one.
-    pub(super) fn problem(&self) -> Option<String> {
+    pub fn problem(&self) -> Option<String> {
         self.problem.lock().expect("no thread panics while holding the lock").clone()
     }
 
-    /// Adapts the rules to the current interfaces and firewalls. Blocks.
-    pub(super) fn apply(&self) {
+    /// Adapts the rules to the current interfaces and firewalls.
+    pub(super) async fn refresh(self: Arc<Self>) {
+        drop(tokio::task::spawn_blocking(move || self.apply()).await);
+    }
+
+    fn apply(&self) {
         let guarded = Vec::from_iter(families().filter(|&family| self.routing(family) != Routing::Open));
         if guarded.is_empty() {
             return;

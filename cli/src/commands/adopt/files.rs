@@ -16,7 +16,6 @@ use skep_compose::scope::{ComposeConversionSettings, DefaultRestartCondition};
 use skep_model::NodeId;
 
 use super::AdoptArgs;
-use super::selection::Selected;
 use crate::local_files::{LocalFiles, local_host, open_sources};
 
 /// The first line of a file that an adoption has written. Only such a file is ever replaced.
@@ -102,14 +101,14 @@ impl Reader<'_> {
 }
 
 impl Files {
-    /// `local` is the node on which the client runs.
+    /// `old_name` is the name in Docker, if there is only one. `local` is the node on which the client runs.
     pub(super) fn choose(
         args: &AdoptArgs,
         plan: &Plan<'_>,
-        application: &Selected<'_>,
+        workloads: &[Workload<'_>],
+        old_name: Option<&str>,
         local: Option<NodeId>,
     ) -> anyhow::Result<Self> {
-        let workloads = &application.workloads[..];
         let only = if let [only] = workloads { Some(only) } else { None };
         let is_local = workloads.iter().flat_map(Workload::hosts).all(|host| Some(host.node) == local);
         let is_stack = only.is_some_and(|workload| workload.kind == Kind::Stack);
@@ -122,7 +121,7 @@ impl Files {
                 if reader.env_files.is_empty() {
                     reader.env_files = workload.env_files().into_iter().filter(|file| file.is_file()).collect();
                 }
-            } else if let Some(name) = &application.old_name {
+            } else if let Some(name) = old_name {
                 paths = in_current_dir(args, name).unwrap_or_default();
             }
         }

@@ -672,7 +672,7 @@ impl Networks {
     /// Returns why neighbours can use the host as a router, unless it is meant to be one.
     #[must_use]
     pub fn open_routing(&self) -> Option<String> {
-        self.local.open_routing()
+        self.local.routing.problem()
     }
 
     /// Returns the changes by other programs that the daemon has undone, each with the time of its last repair.

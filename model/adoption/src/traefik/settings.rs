@@ -21,7 +21,7 @@ impl Settings {
         let mut all = BTreeMap::new();
         let mut args = args.iter().peekable();
         while let Some(arg) = args.next() {
-            let Some(flag) = arg.strip_prefix("--") else { continue };
+            let Some(flag) = arg.strip_prefix("--").filter(|flag| !flag.is_empty()) else { continue };
             let (key, value) = match flag.split_once('=') {
                 Some(pair) => pair,
                 None => (flag, args.next_if(|next| !next.starts_with('-')).map_or("true", String::as_str)),
