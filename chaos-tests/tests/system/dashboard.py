@@ -167,7 +167,8 @@ class EmptyPage(http.server.BaseHTTPRequestHandler):
 
 
 def resist_another_site():
-    # Another port of the same address is the worst case: the browser sends the cookie.
+    # Another port of the same name is the worst case: the browser sends the cookie.
+    name = site.split("/")[2].split(":")[0]
     server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), EmptyPage)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     container = skep("service", "ps", "--no-trunc", "-f", "desired-state=running", "--format", "{{.Name}}.{{.ID}}", "shop_db")
@@ -180,12 +181,14 @@ def resist_another_site():
         [socket.onopen, socket.onerror] = [() => done("open"), () => done("refused")];
     """
     browser.get(f"http://127.0.0.1:{server.server_port}")
+    assert browser.get_cookies() == [], "another local server gets the session"
+    browser.get(f"http://{name}:{server.server_port}")
     assert browser.execute_async_script(attack, site, container) == "refused"
     browser.switch_to.frame(0)
     assert "Overview" not in text()
     browser.switch_to.default_content()
     assert skep("service", "inspect", "-f", "{{.Spec.Mode.Replicated.Replicas}}", "shop_web") == "4"
-    browser.get(site.replace("127.0.0.1", "rebound.test"))
+    browser.get(site.replace(name, "rebound.test"))
     see("not served under this name")
 
 

@@ -143,7 +143,7 @@ fn set_up(cluster: &TestCluster, dockers: &[Dockerd<'_>], traefik: &str) {
     write(host, "proxy.yaml", PROXY);
     SITES.iter().for_each(|name| write(host, &format!("{name}.yaml"), &site(name, host)));
     write(host, "add", "#!/bin/sh\necho $QUERY_STRING >>/data/rows && printf '\\r\\nstored\\n'\n");
-    write(host, "order", "#!/bin/sh\nprintf '\\r\\n'; wget -T 1 -qO- http://store_db/cgi-bin/add?$QUERY_STRING\n");
+    write(host, "order", "#!/bin/sh\nprintf '\\r\\n'; timeout 1 wget -qO- http://store_db/cgi-bin/add?$QUERY_STRING\n");
     manager.shell(&format!(
         "ln -s $PWD/docker/sock /run/docker.sock; mkdir flags
         tar -chf - -C {traefik} traefik -C / lib64/ld-linux-x86-64.so.2 | docker import -c 'ENTRYPOINT [\"/traefik\"]' - traefik:v3

@@ -2,10 +2,13 @@
 
 mod browser;
 
-use std::net::Ipv4Addr;
+use std::hash::{BuildHasher as _, RandomState};
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use anyhow::{Context as _, ensure};
 use futures::StreamExt as _;
+use futures::future::select_all;
 use futures::stream::FuturesUnordered;
 use hyper_util::rt::TokioIo;
 use skep_api_types::route::DashboardRouteBody;
@@ -55,9 +58,10 @@ pub(crate) async fn run(client: &Client, args: DashboardArgs) -> anyhow::Result<
         }
         return Ok(());
     }
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await;
-    let listener = listener.with_context(|| format!("cannot listen on port {}", args.port))?;
-    let host = listener.local_addr()?.to_string();
+    let listeners = listen(args.port).await.with_context(|| format!("cannot listen on port {}", args.port))?;
+    // Browsers send a cookie to all ports of its host, so the host is a name that no other local server has.
+    let name = RandomState::new().hash_one(());
+    let host = format!("skep-{name:016x}.localhost:{}", listeners[0].local_addr()?.port());
     let link = offer_link(client, "http", &host).await?;
     if !args.no_open {
         tokio::spawn(browser::open(link));
@@ -69,11 +73,22 @@ pub(crate) async fn run(client: &Client, args: DashboardArgs) -> anyhow::Result<
     let mut connections = FuturesUnordered::new();
     loop {
         tokio::select! {
-            accepted = listener.accept() => {
+            (accepted, ..) = select_all(listeners.iter().map(|listener| Box::pin(listener.accept()))) => {
                 connections.push(forward(client, &host, accepted.context("cannot accept a connection")?.0));
             }
             Some(result) = connections.next() => result.unwrap_or_else(|error| print_warning(format!("{error:#}"))),
         }
+    }
+}
+
+/// Listens on both loopback addresses. A browser tries both, so another program must not get one of them.
+async fn listen(port: u16) -> io::Result<Vec<TcpListener>> {
+    let v4 = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await?;
+    match TcpListener::bind((Ipv6Addr::LOCALHOST, v4.local_addr()?.port())).await {
+        Ok(v6) => Ok(vec![v4, v6]),
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse => Err(error),
+        // This computer has no IPv6.
+        Err(_) => Ok(vec![v4]),
     }
 }
 

@@ -96,13 +96,14 @@ impl Filters {
             .transpose()
     }
 
-    /// Returns the time of the `until` filter, which is a timestamp or a duration before now.
+    /// Returns the time of the `until` filter, which is a timestamp or a duration before now. As in dockerd, the default
+    /// time zone is the host's.
     pub fn until(&self) -> Result<Option<Timestamp>, String> {
         let Some(text) = self.values("until").next() else { return Ok(None) };
         let now = Timestamp::from_system(std::time::SystemTime::now());
         let ago = parse_duration(text).and_then(|ago| i64::try_from(ago.as_nanos()).ok());
         let ago = ago.map(|ago| Timestamp::from_nanos(now.as_nanos() - ago));
-        ago.or_else(|| absolute_time(text))
+        ago.or_else(|| absolute_time(text, jiff::tz::TimeZone::system()))
             .map(Some)
             .ok_or_else(|| format!("invalid filter 'until={text}': use a timestamp or a duration"))
     }

@@ -6,6 +6,8 @@ use std::str::FromStr;
 use axum::extract::FromRequestParts;
 use axum::http::Uri;
 use axum::http::request::Parts;
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize as _, Deserializer};
 use skep_model::Timestamp;
@@ -72,14 +74,14 @@ pub fn time(name: &str, text: Option<&str>) -> Result<Option<Timestamp>, ApiErro
     let Some(text) = text.filter(|text| !text.is_empty() && whole_seconds(text) != NOT_SET) else { return Ok(None) };
     let now = Timestamp::from_system(std::time::SystemTime::now());
     let ago = parse_duration(text).and_then(|ago| i64::try_from(ago.as_nanos()).ok());
-    let at = absolute_time(text).or_else(|| ago.map(|ago| Timestamp::from_nanos(now.as_nanos() - ago)));
+    let at = absolute_time(text, TimeZone::UTC).or_else(|| ago.map(|ago| Timestamp::from_nanos(now.as_nanos() - ago)));
     at.map(Some).ok_or_else(|| {
         ApiError::bad_request(format!("invalid {name} time {text:?}: use RFC 3339, seconds, or a duration such as 10m"))
     })
 }
 
-/// Parses seconds since 1970, or a date with an optional time and zone. The default zone is UTC.
-pub(crate) fn absolute_time(text: &str) -> Option<Timestamp> {
+/// Parses seconds since 1970, or a date with an optional time and zone. `zone` is the default.
+pub(crate) fn absolute_time(text: &str, zone: TimeZone) -> Option<Timestamp> {
     if let Some(time) = Timestamp::parse(text) {
         return Some(time);
     }
@@ -90,7 +92,10 @@ pub(crate) fn absolute_time(text: &str) -> Option<Timestamp> {
     }
     let (date, rest) = text.split_at_checked("2024-01-31".len())?;
     let with_time = if rest.starts_with('T') { text.to_owned() } else { format!("{date}T00:00{rest}") };
-    Timestamp::parse(&with_time).or_else(|| Timestamp::parse(&format!("{with_time}Z")))
+    Timestamp::parse(&with_time).or_else(|| {
+        let local = with_time.parse::<DateTime>().ok()?.to_zoned_datetime(zone).ok()?;
+        Some(Timestamp::from_nanos(local.timestamp().as_nanosecond().try_into().ok()?))
+    })
 }
 
 fn whole_seconds(text: &str) -> &str {
@@ -122,6 +127,13 @@ mod tests {
         check("?t=&name=a%26b", Some((None, "a&b")));
         check("?t=5&t=x&other=1&name", Some((Some(5), "")));
         check("?t=x", None);
+    }
+
+    #[test]
+    fn time_without_a_zone_is_in_the_default_one() {
+        let seconds =
+            |text| absolute_time(text, TimeZone::fixed(jiff::tz::offset(1))).unwrap().as_nanos() / 1_000_000_000;
+        assert_eq!(["1970-01-02", "1970-01-02T01", "1970-01-02T00:00:00Z"].map(seconds), [82800, 86400, 86400]);
     }
 
     #[test]
