@@ -1,6 +1,7 @@
 //! Output of the client: tables, JSON and Go templates, colours, warnings and errors.
 
 pub(crate) mod log_text;
+pub(crate) mod pretty;
 pub(crate) mod problems;
 mod report;
 mod table;
@@ -203,53 +204,6 @@ impl FormatArg {
     pub(crate) fn is_pretty(&self, pretty: bool) -> bool {
         pretty || self.format.as_deref() == Some("pretty")
     }
-
-    /// Prints values as indented text if `pretty` is set, otherwise like
-    /// [`print_all`](Self::print_all).
-    pub(crate) fn print_all_or_pretty(&self, values: &[Value], pretty: bool) -> anyhow::Result<()> {
-        if !self.is_pretty(pretty) {
-            return self.print_all(values);
-        }
-        for (index, value) in values.iter().enumerate() {
-            if index > 0 {
-                print_line("")?;
-            }
-            lines(outline(value, 0).into_iter())?;
-        }
-        Ok(())
-    }
-}
-
-/// Formats a JSON object as indented lines, omitting empty fields.
-fn outline(value: &Value, depth: usize) -> Vec<String> {
-    let indent = "  ".repeat(depth);
-    let is_empty = |value: &Value| match value {
-        Value::Null => true,
-        Value::String(text) => text.is_empty(),
-        Value::Array(list) => list.is_empty(),
-        Value::Object(map) => map.is_empty(),
-        Value::Bool(_) | Value::Number(_) => false,
-    };
-    let member = |name: &str, value: &Value| match value {
-        Value::Object(_) => {
-            let below = outline(value, depth + 1);
-            if below.is_empty() { below } else { [vec![format!("{indent}{name}:")], below].concat() }
-        }
-        Value::Array(list) if list.iter().any(Value::is_object) => {
-            let entries = list.iter().flat_map(|entry| {
-                let mut lines = outline(entry, depth + 2);
-                if let Some(first) = lines.first_mut() {
-                    first.replace_range(2 * depth + 2..2 * depth + 4, "- ");
-                }
-                lines
-            });
-            std::iter::once(format!("{indent}{name}:")).chain(entries).collect()
-        }
-        Value::Array(list) => vec![format!("{indent}{name}: {}", list.iter().map(cell).collect::<Vec<_>>().join(" "))],
-        other => vec![format!("{indent}{name}: {}", cell(other))],
-    };
-    let members = value.as_object().into_iter().flatten().filter(|(_, value)| !is_empty(value));
-    members.flat_map(|(name, value)| member(name, value)).collect()
 }
 
 /// The meaning of a text, which selects its colour.
@@ -573,8 +527,6 @@ pub(crate) fn bytes(count: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
@@ -610,13 +562,6 @@ mod tests {
             errors.record::<()>(Err(anyhow::anyhow!(text)));
         }
         assert_eq!(errors.finish().unwrap_err().to_string(), "the daemon is down\nno such service");
-    }
-
-    #[test]
-    fn outline_omits_empty_members() {
-        let value = json!({"ID": "x", "Spec": {"Env": ["A=1", "B=2"], "Labels": {}, "Ports": [{"Target": 80, "Mode": "host"}]}});
-        let want = ["ID: x", "Spec:", "  Env: A=1 B=2", "  Ports:", "    - Target: 80", "      Mode: host"];
-        assert_eq!(outline(&value, 0), want);
     }
 
     #[test]

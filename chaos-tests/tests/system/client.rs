@@ -137,9 +137,10 @@ fn service_flags_add_and_remove_settings() {
     let environment = || std::fs::read_to_string(format!("/proc/{pid}/environ")).unwrap();
     wait_until("the process has its variables", LIMIT, || (environment().contains("GREEN=2"), environment()));
     let pretty = host.ok(&["service", "inspect", "--pretty", "web"]);
-    for want in ["Name: web", "Search: ex.am", "Hosts: 10.1.2.3 db", "Target: /scratch", "Command: sh -c sleep 1000"] {
-        assert!(pretty.contains(want), "{want} is missing: {pretty}");
-    }
+    assert!(pretty.contains("Name:\t\tweb\n") && pretty.contains("Target:\t/scratch\n"), "{pretty}");
+    let template = "{{with .Spec.TaskTemplate.ContainerSpec}}{{.DNSConfig.Search}} {{.Hosts}} {{.Command}}{{end}}";
+    let settings = host.ok(&["service", "inspect", "--format", template, "web"]);
+    assert_eq!(settings.trim(), "[ex.am] [10.1.2.3 db] [sh -c sleep 1000]");
 
     let removals = [
         "--env-rm=RED",

@@ -213,6 +213,33 @@ fn services_get_the_same_spec_as_with_docker() {
     assert!(comparison.differences.is_empty(), "{}", comparison.differences.join("\n"));
 }
 
+/// Compares the words in each line of `inspect --pretty`.
+#[track_caller]
+fn assert_same_pretty(host: &Host, kind: &str, name: &str) {
+    let args = [kind, "inspect", "--pretty", name];
+    let lines = |text: &str| {
+        let mut lines =
+            Vec::from_iter(text.lines().map(|line| Vec::from_iter(line.split_whitespace().map(str::to_owned))));
+        lines.retain(|words| !words.is_empty());
+        // Docker prints the networks in a random order.
+        lines.iter_mut().filter(|words| words[0] == "Networks:").for_each(|words| words.sort());
+        lines
+    };
+    let (ours, dockers) = (host.ok(&args), host.docker(&args));
+    assert!(dockers.contains("ID:") && lines(&ours) == lines(&dockers), "skep:\n{ours}docker:\n{dockers}");
+}
+
+#[test]
+fn nodes_secrets_and_configs_are_printed_as_by_docker() {
+    require_root!();
+    let Some(cluster) = cluster() else { return };
+    let host = cluster.host(1);
+    host.ok(&["node", "update", "--label-add", "zone=a", "--label-add", "empty=", host.name()]);
+    for (kind, name) in [("node", host.name()), ("secret", "one"), ("config", "one")] {
+        assert_same_pretty(host, kind, name);
+    }
+}
+
 /// Creates a node that starts no tasks, with the objects that [`VALUES`] names.
 fn cluster() -> Option<TestCluster> {
     if !has_docker() {
@@ -319,6 +346,9 @@ impl Comparison<'_> {
         }
         let output = command.output().unwrap();
 
+        if start.is_none() && output.status.success() && client == Path::new("docker") {
+            assert_same_pretty(self.host, "service", SERVICE);
+        }
         let path = format!("/services/{SERVICE}");
         let mut api = self.api();
         let spec = output.status.success().then(|| api.get(&path).unwrap().body["Spec"].take());

@@ -125,12 +125,19 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> anyhow::Result
         NodeCommand::Activate { nodes } => activate(client, &nodes).await,
         NodeCommand::Reboot(args) => reboot::run(client, args).await,
         NodeCommand::Ls(args) => list(client, &args).await,
-        NodeCommand::Inspect { nodes, pretty, format } => {
+        NodeCommand::Inspect { nodes, pretty, format } if format.is_pretty(pretty) => {
+            for node in nodes {
+                crate::output::pretty::node(&client.get(&format!("/nodes/{}", resolve(client, &node).await?)).await?)
+                    .print()?;
+            }
+            Ok(())
+        }
+        NodeCommand::Inspect { nodes, format, .. } => {
             let mut values = Vec::new();
             for node in nodes {
                 values.push(client.get_unparsed(&format!("/nodes/{}", resolve(client, &node).await?)).await?);
             }
-            format.print_all_or_pretty(&values, pretty)
+            format.print_all(&values)
         }
         NodeCommand::Ps { nodes, tasks } => {
             let nodes = if nodes.is_empty() { vec!["self".to_owned()] } else { nodes };

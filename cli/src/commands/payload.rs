@@ -21,7 +21,7 @@ use crate::converge::release::{self, RolloutArgs, application_path, origin};
 use crate::local_files::LocalFiles;
 use crate::names::current_application;
 use crate::operations;
-use crate::output::{CollectedErrors, FormatArg, ListArgs, ago, escape_controls, print_line, print_warning};
+use crate::output::{CollectedErrors, FormatArg, ListArgs, ago, pretty, print_line, print_warning};
 use crate::watcher::DetachArg;
 
 #[derive(clap::Subcommand)]
@@ -219,19 +219,15 @@ async fn list(client: &Client, kind: &str, args: &ListArgs) -> anyhow::Result<()
 async fn inspect(client: &Client, kind: &str, args: InspectArgs) -> anyhow::Result<()> {
     let mut values = Vec::new();
     for name in args.names {
-        let mut value = client.get_unparsed(&format!("/{kind}/{name}")).await?;
-        // People want to read a config, not its Base64.
-        if let Some(data) = value.pointer_mut("/Spec/Data").filter(|_| args.format.is_pretty(args.pretty)) {
-            let bytes: SecretBytes = serde_json::from_value(data.take())?;
-            let lines = String::from_utf8_lossy(bytes.expose())
-                .lines()
-                .map(|line| format!("\n{}", escape_controls(line)))
-                .collect::<String>();
-            *data = lines.into();
+        let path = format!("/{kind}/{name}");
+        if args.format.is_pretty(args.pretty) {
+            let describe = if kind == "configs" { pretty::config } else { pretty::secret };
+            describe(&client.get(&path).await?).print()?;
+        } else {
+            values.push(client.get_unparsed(&path).await?);
         }
-        values.push(value);
     }
-    args.format.print_all_or_pretty(&values, args.pretty)
+    if values.is_empty() { Ok(()) } else { args.format.print_all(&values) }
 }
 
 async fn remove(client: &Client, kind: &str, args: RemoveArgs) -> anyhow::Result<()> {

@@ -158,12 +158,15 @@ pub(crate) async fn run(client: &Client, mut command: ServiceCommand) -> anyhow:
             filters.set("service", &services);
             print_tasks(client, &filters, &tasks).await
         }
-        ServiceCommand::Inspect { services, pretty, format } => {
+        ServiceCommand::Inspect { services, pretty, format } if format.is_pretty(pretty) => {
+            print_pretty(client, &services).await
+        }
+        ServiceCommand::Inspect { services, format, .. } => {
             let mut values = Vec::new();
             for service in services {
                 values.push(client.get_unparsed(&format!("/services/{service}")).await?);
             }
-            format.print_all_or_pretty(&values, pretty)
+            format.print_all(&values)
         }
         ServiceCommand::Logs { options, prefix_args, service } => logs(client, &options, &prefix_args, &service).await,
         ServiceCommand::Update(args) => update(client, *args).await,
@@ -455,6 +458,19 @@ async fn roll_back(client: &Client, service: &str) -> anyhow::Result<()> {
     let path = format!("/services/{}/update?version={}&rollback=previous", found.id, found.version.index);
     let updated: UpdateResponse = client.post_json(&path, &found.spec).await?;
     updated.warnings.iter().for_each(print_warning);
+    Ok(())
+}
+
+async fn print_pretty(client: &Client, services: &[String]) -> anyhow::Result<()> {
+    for name in services {
+        let service: Service = client.get(&format!("/services/{name}?insertDefaults=true")).await?;
+        let mut networks = Vec::new();
+        for id in service.spec.task_template.networks.iter().map(|network| &network.target) {
+            let found = client.find::<skep_api_types::network::Network>(&format!("/networks/{id}")).await?;
+            networks.push(found.map_or_else(|| id.clone(), |network| network.name));
+        }
+        crate::output::pretty::service(&service, &networks).print()?;
+    }
     Ok(())
 }
 
