@@ -37,11 +37,13 @@ fn set_forwarding(host: &Host, is_on: bool) {
     terminal(host).ok(&format!("sysctl -qw net.ipv4.ip_forward={value} net.ipv6.conf.all.forwarding={value}"));
 }
 
-/// Starts the daemon, and waits until it has turned forwarding on.
+/// Starts the daemon, and waits until a task runs, which needs forwarding.
 fn start(host: &Host, flags: &[&str]) {
     host.start_daemon_with(flags);
     let shell = terminal(host);
     shell.ok("skep node ls || skep swarm init --advertise-addr 10.77.0.1");
+    shell.ok("skep service inspect web || skep service create -q --name web -p 8080:8000 skep/whoami");
+    shell.awaits("curl -sm 1 10.77.0.1:8080", "Hostname:");
     shell.awaits("sysctl -n net.ipv4.ip_forward net.ipv6.conf.all.forwarding | xargs", "1 1");
 }
 
