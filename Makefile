@@ -28,7 +28,7 @@ PARTS =
 UPGRADE_FROM = 044ac5bd
 SECONDS ?= 60
 
-.PHONY: help build install packages dist try-readme try-examples try-arm64 try-reboots client-check macos-check demo demo-shell docs check test test-all soak fuzz compare-compose compare-templates grpc format dependencies shellcheck lint bench clean
+.PHONY: help build install packages dist try-readme try-examples try-arm64 try-reboots client-check macos-check demo demo-shell docs check test test-all soak fuzz compare-compose compare-templates grpc format dependencies shellcheck ruff lint bench clean
 
 help: ## List the targets
 	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
@@ -129,6 +129,9 @@ dependencies: ## Check licences, duplicate versions and security advisories of d
 shellcheck: ## Check the shell scripts
 	@scripts/check-shell
 
+ruff: ## Check the Python scripts
+	@scripts/check-python
+
 client-check: ## Check that the client compiles without the daemon
 	cargo clippy --locked --package skep --no-default-features --target-dir target/client -- -D warnings
 
@@ -136,7 +139,7 @@ macos-check: ## Compile the client for macOS, without linking it
 	scripts/cross aarch64-apple-darwin \
 		cargo rustc --locked --package skep --bin skep --no-default-features --target aarch64-apple-darwin -- -D warnings
 
-lint: format dependencies shellcheck client-check ## Check format and lints, warnings as errors
+lint: format dependencies shellcheck ruff client-check ## Check format and lints, warnings as errors
 	cargo clippy --locked --workspace --all-features --all-targets -- -D warnings
 
 bench: ## Run all benchmarks, and write their figures into docs/PERFORMANCE.md (also ONLY=NAME)

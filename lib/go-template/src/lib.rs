@@ -5,6 +5,8 @@
 
 mod evaluation;
 mod functions;
+#[cfg(test)]
+mod fuzz;
 mod printing;
 mod syntax;
 mod tokens;
