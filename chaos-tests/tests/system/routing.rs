@@ -68,6 +68,9 @@ fn host_that_did_not_route_only_forwards_what_its_user_allows() {
     neighbour.prints(PROBE, CLOSED);
     gateway.prints("skep why", "No problems");
 
+    gateway
+        .ok("(echo flush ruleset; nft list table ip skep_uplinks; nft list table ip6 skep_uplinks) | nft --check -f -");
+
     // A rule of the user decides, whenever it is added. The other direction stays closed.
     gateway.ok("iptables -A FORWARD -i private -o eth0 -j ACCEPT");
     gateway.awaits("iptables -S FORWARD | tail -n 1", "SKEP-UPLINKS");

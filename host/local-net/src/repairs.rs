@@ -22,7 +22,7 @@ pub async fn repair_interfaces<T: Send + Sync + 'static>(owner: Weak<T>, network
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(owner) = owner.upgrade() else { return };
-        networks(&owner).routing.clone().refresh().await;
+        networks(&owner).routing.clone().poll().await;
         let error = networks(&owner).repair(&mut mesh_index).await.err().map(|error| with_causes(&error));
         if let Some(error) = error.as_ref().filter(|_| error != last_error) {
             tracing::error!(error, "cannot restore the network settings that containers need");

@@ -39,8 +39,8 @@ struct Record {
 pub struct RoutingGuard {
     record: Record,
     changes_firewalls: bool,
-    /// Held while the rules change.
-    update: Mutex<()>,
+    /// The passages for which the rules were last written. Locked while the rules change.
+    written: Mutex<Vec<Passage>>,
     problem: Mutex<Option<String>>,
 }
 
@@ -65,7 +65,7 @@ impl RoutingGuard {
         let guard = Self {
             record: chosen.map_or(record, |routing| Record { ipv4: routing, ipv6: routing }),
             changes_firewalls: config.opens_firewalls,
-            update: Mutex::default(),
+            written: Mutex::default(),
             problem: Mutex::default(),
         };
         for family in families().filter(|&family| guard.routing(family) == Routing::Open) {
@@ -94,15 +94,29 @@ impl RoutingGuard {
         drop(tokio::task::spawn_blocking(move || self.apply()).await);
     }
 
+    /// Like [`refresh`](Self::refresh), but only reads the firewalls if something may have changed without an event.
+    pub(super) async fn poll(self: Arc<Self>) {
+        let poll = move || {
+            let written = self.written.lock().expect("no thread panics while holding the lock").clone();
+            let has_same_uplinks = uplinks::passages().is_ok_and(|passages| passages == written);
+            let is_unknown = families().any(|family| self.routing(family) == Routing::Unknown) && written.len() > 1;
+            if !has_same_uplinks || is_unknown || uplinks::has_legacy_rules() || self.problem().is_some() {
+                self.apply();
+            }
+        };
+        drop(tokio::task::spawn_blocking(poll).await);
+    }
+
     fn apply(&self) {
         let guarded = Vec::from_iter(families().filter(|&family| self.routing(family) != Routing::Open));
         if guarded.is_empty() {
             return;
         }
-        let _update = self.update.lock().expect("no thread panics while holding the lock");
+        let mut written = self.written.lock().expect("no thread panics while holding the lock");
         let describe = |error: io::Error| format!("Skep cannot keep this host from routing: {}", with_causes(&error));
         let problem = match uplinks::passages() {
             Ok(passages) => {
+                written.clone_from(&passages);
                 let results = guarded.into_iter().map(|family| self.apply_to(family, &passages));
                 let problems =
                     Vec::from_iter(results.filter_map(|result| result.unwrap_or_else(|error| Some(describe(error)))));
@@ -127,13 +141,13 @@ impl RoutingGuard {
                 .then(|| format!("the host routes between {uplinks}, and Skep cannot know whether it did before")));
         }
         let firewalls = Firewalls::read(family)?;
-        if self.changes_firewalls || !firewalls.has_accepting_rules() {
-            firewalls.close(passages)?;
-        } else {
-            // The user manages the firewall, and has rules for forwarded packets.
-            firewalls.open()?;
+        if self.changes_firewalls || !firewalls.has_accepting_rules() || firewalls.drops_by_default() {
+            return firewalls.close(passages).map(|()| None);
         }
-        Ok(None)
+        firewalls.open()?;
+        Err(io::Error::other(
+            "a firewall accepts forwarded packets without dropping the rest, and \"iptables\" is false",
+        ))
     }
 }
 

@@ -10,7 +10,7 @@
 //! | one has such a rule | the end of that chain |
 //! | several have one | none: each chain would drop what another accepts |
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use nix::libc;
@@ -103,6 +103,12 @@ fn passages_between(links: &[Link], with_address: &BTreeSet<String>) -> Vec<Pass
     passages
 }
 
+/// Returns whether the host has rules of `iptables-legacy`. Unlike nftables, it does not announce their changes.
+#[must_use]
+pub fn has_legacy_rules() -> bool {
+    !firewall::iptables_programs(&[]).is_empty()
+}
+
 /// A chain that filters forwarded packets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum ForwardChain {
@@ -140,12 +146,11 @@ impl Firewalls {
 
         let has_family = |program: &&str| program.starts_with("ip6") == (family == Family::V6);
         for program in firewall::iptables_programs(&chains).into_iter().filter(has_family) {
-            let rules = run(program, &["-w", "5", "-S", "FORWARD"])?;
-            let drops = rules.starts_with("-P FORWARD DROP");
+            let rules = run(program, &["-w", "5", "-S"])?;
+            let drops = rules.lines().any(|line| line == "-P FORWARD DROP");
             firewalls.drops_by_default |= drops;
             firewalls.is_closed_by_docker |= drops && rules.lines().any(is_rule_of_docker);
-            let is_foreign = |line: &str| line.starts_with("-A ") && !line.starts_with("-A FORWARD -j SKEP-");
-            firewalls.add(ForwardChain::Iptables(program), rules.lines().any(is_foreign));
+            firewalls.add(ForwardChain::Iptables(program), may_accept(&rules));
         }
 
         for chain in chains.into_iter().filter(|chain| !is_chain_of_iptables(chain)) {
@@ -265,14 +270,16 @@ impl Firewalls {
         let mut batch = Batch::default();
         own.iter().for_each(|rule| chain.delete_rule(rule.handle, &mut batch));
         for passage in passages {
-            let rule = [
-                Expression::HasFamily(self.family),
+            let conditions = [
                 Expression::Is(Field::InputDevice, passage.input.as_str().into()),
                 Expression::Is(Field::OutputDevice, passage.output.as_str().into()),
                 Expression::IsUnknownConnection,
                 Expression::IsNotTranslated,
                 Expression::Drop,
             ];
+            // `nft` refuses to load a saved rule set with this condition in a table of one family.
+            let family = (chain.family == INET).then_some(Expression::HasFamily(self.family));
+            let rule = Vec::from_iter(family.into_iter().chain(conditions));
             chain.append_rule(&rule, &comment(passage), &mut batch);
         }
         self.filter.commit(batch)
@@ -281,6 +288,26 @@ impl Firewalls {
 
 fn is_chain_of_iptables(chain: &BaseChain) -> bool {
     chain.family != INET && chain.name == "FORWARD" && ["filter", "mangle", "security"].contains(&chain.table.as_str())
+}
+
+/// Returns whether `FORWARD` leads to a rule of another program that may accept. `rules` is the output of `iptables -S`.
+fn may_accept(rules: &str) -> bool {
+    let mut targets: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for line in rules.lines() {
+        let words = Vec::from_iter(line.split(' '));
+        if let ["-A", chain, ..] = words[..] {
+            let jumps = words.windows(2).filter(|pair| ["-j", "-g"].contains(&pair[0]));
+            targets.entry(chain).or_default().extend(jumps.map(|pair| pair[1]));
+        }
+    }
+    let mut reached = vec!["FORWARD"];
+    while let Some(name) = reached.pop() {
+        if ["ACCEPT", "NFQUEUE"].contains(&name) {
+            return true;
+        }
+        reached.extend(targets.remove(name).into_iter().flatten().filter(|target| !target.starts_with("SKEP-")));
+    }
+    false
 }
 
 /// Returns whether a line of `iptables -S` calls a chain that only Docker creates.
@@ -316,6 +343,13 @@ fn iptables_script(forward: &str, own: Option<&str>, passages: &[Passage]) -> Op
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn firewall_only_accepts_if_a_called_chain_does() {
+        let own = "-A FORWARD -j DOCKER-USER\n-A FORWARD -j SKEP-FORWARD\n-A SKEP-FORWARD -i skep0 -j ACCEPT\n";
+        assert!(!may_accept(&format!("{own}-A INPUT -j ACCEPT\n-A FORWARD -s 10.9.9.9/32 -j DROP\n")));
+        assert!(may_accept(&format!("{own}-A DOCKER-USER -g vpn\n-A vpn -i eth1 -j ACCEPT\n")));
+    }
 
     #[test]
     fn only_interfaces_that_lead_to_other_hosts_are_uplinks() {

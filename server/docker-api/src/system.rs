@@ -197,7 +197,9 @@ fn network_warnings(state: &State) -> Vec<String> {
             Timestamp::from_system(time)
         )
     });
-    let routing = networks.open_routing().map(|cause| format!("{cause}. Set ip-forward-no-drop in daemon.json"));
+    let routing = networks
+        .open_routing()
+        .map(|cause| format!("{cause}. Let the firewall drop forwarded packets by default, or see ip-forward-no-drop"));
     networks
         .subnet_conflicts()
         .into_iter()

@@ -264,12 +264,14 @@ fn open_routing(node: &Node) -> Option<Problem> {
     let cause = node.description.open_routing.clone()?;
     let name = node.display_name();
     let problem = of_node(node, ProblemKind::Routing, format!("neighbours can use node {name} as a router"), cause);
-    let close = format!("Set \"ip-forward-no-drop\": false in daemon.json on {name}, and restart its daemon");
+    let close = format!(
+        "If Skep cannot know, set \"ip-forward-no-drop\": false in daemon.json on {name}, and restart its daemon"
+    );
     Some(
         problem.with_remedy(
-            Remedy::say(close)
-                .or(Remedy::say("Let the host's firewall drop forwarded packets by default"))
-                .or(Remedy::say("If the host is meant to route, set the key to true")),
+            Remedy::say("Let the host's firewall drop forwarded packets by default")
+                .or(Remedy::say(close))
+                .or(Remedy::say("If the host is meant to route, set \"ip-forward-no-drop\": true")),
         ),
     )
 }
