@@ -86,11 +86,11 @@ pub(crate) fn read(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> 
     Ok(container)
 }
 
-/// Reads `entrypoint`. An empty one becomes `[""]`, which removes the image's entrypoint.
+/// Reads `entrypoint`. An empty one becomes `[""]`, which removes the image's entrypoint. A stack ignores it.
 fn entrypoint(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> anyhow::Result<Vec<String>> {
     let Some(field) = keys.take("entrypoint") else { return Ok(Vec::new()) };
     let words = command(scope, &field)?;
-    Ok(if words.is_empty() { vec![String::new()] } else { words })
+    Ok(if words.is_empty() && scope.environment.dialect == Dialect::Compose { vec![String::new()] } else { words })
 }
 
 /// Returns the labels of `label_file` and `labels`.

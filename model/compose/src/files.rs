@@ -46,8 +46,6 @@ pub struct ComposeSources {
 #[derive(Debug)]
 pub struct MergedComposeFiles {
     pub(crate) content: YamlNode,
-    /// The directory of the project.
-    pub(crate) dir: PathBuf,
     pub(crate) is_interpolated: bool,
     /// All files that were read.
     pub files: Vec<PathBuf>,
@@ -82,9 +80,9 @@ impl MergedComposeFiles {
         extensions::check_project(&YamlField { path: String::new(), node: &self.content })
     }
 
-    /// Returns one Compose file that means the same, if it is in the directory of the project.
+    /// Returns one Compose file that means the same.
     pub fn to_yaml(&self) -> anyhow::Result<String> {
-        printing::to_yaml(&self.content, &self.dir, self.is_interpolated)
+        printing::to_yaml(&self.content, self.is_interpolated)
     }
 
     /// Returns the project name from the top-level `name` key.
@@ -262,7 +260,6 @@ impl ComposeSources {
         let files = reader.texts.into_keys().filter(|path| path.is_absolute()).collect();
         Ok(MergedComposeFiles {
             content,
-            dir: self.dir.clone(),
             is_interpolated: interpolates,
             files,
             unset_variables: reader.notes.unset,

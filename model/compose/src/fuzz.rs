@@ -56,7 +56,6 @@ fn check_networks(content: YamlNode) {
         &settings,
         &MergedComposeFiles {
             content,
-            dir: sources.dir.clone(),
             is_interpolated: true,
             files: Vec::new(),
             unset_variables: Vec::new(),

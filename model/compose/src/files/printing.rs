@@ -1,16 +1,14 @@
 //! Prints merged Compose files as one file that can be read again.
 
-use std::path::Path;
-
 use serde_json::Value;
 
 use crate::document::{YamlField, YamlNode, YamlValue};
 use crate::entry::{escape_variables, yaml_text};
 
-/// Returns the text of a file for the directory `dir`.
-pub(super) fn to_yaml(content: &YamlNode, dir: &Path, is_interpolated: bool) -> anyhow::Result<String> {
+/// Returns the text of a file that has the same meaning in any directory.
+pub(super) fn to_yaml(content: &YamlNode, is_interpolated: bool) -> anyhow::Result<String> {
     let mut content = content.clone();
-    resolve_paths(&[], &mut content, dir);
+    resolve_paths(&[], &mut content);
     let mut value = serde_json::to_value(&content)?;
     if is_interpolated {
         escape_variables(&mut value);
@@ -18,22 +16,20 @@ pub(super) fn to_yaml(content: &YamlNode, dir: &Path, is_interpolated: bool) -> 
     yaml_text(&value)
 }
 
-/// Makes the paths absolute that `include` or `extends` has taken from another directory than `dir`.
-fn resolve_paths(keys: &[&str], node: &mut YamlNode, dir: &Path) {
+/// Makes relative paths absolute.
+fn resolve_paths(keys: &[&str], node: &mut YamlNode) {
     let is_bind =
         |node: &YamlNode| node.map().and_then(|map| map.get("type")).is_some_and(|kind| has_text(kind, "bind"));
     let is_other_mount = matches!(keys, [_, _, "volumes"]) && !is_bind(node);
     match &mut node.kind {
-        YamlValue::List(list) => list.iter_mut().for_each(|item| resolve_paths(keys, item, dir)),
+        YamlValue::List(list) => list.iter_mut().for_each(|item| resolve_paths(keys, item)),
         YamlValue::Map(_) if is_other_mount => {}
-        YamlValue::Map(map) => {
-            map.iter_mut().for_each(|(key, node)| resolve_paths(&[keys, &[key]].concat(), node, dir))
-        }
+        YamlValue::Map(map) => map.iter_mut().for_each(|(key, node)| resolve_paths(&[keys, &[key]].concat(), node)),
         YamlValue::Scalar(Value::String(text)) => {
             let text = text.clone();
             let Some((before, path, after)) = split_at_path(keys, &text) else { return };
             // A path that starts with a variable may become absolute.
-            if node.dir() != dir && !path.starts_with(['/', '~', '$']) {
+            if !path.starts_with(['/', '~', '$']) {
                 let path = YamlField { path: String::new(), node }.resolve(path);
                 node.kind = YamlValue::Scalar(format!("{before}{}{after}", path.display()).into());
             }

@@ -1,4 +1,4 @@
-//! Merges the variables of a stack's files as `docker stack deploy` does.
+//! Merges a stack's files as `docker stack deploy` does.
 //!
 //! Compose merges the keys first, so `environment` always takes precedence over `env_file`. Docker first computes the
 //! variables of each file. A later `env_file` thus overrides an earlier `environment`, and an empty value overrides no text.
@@ -12,10 +12,27 @@ use crate::environment::read_raw_file;
 use crate::host::FileReader;
 use crate::merge::{as_list, as_map, merge, settle};
 
+/// The keys of a service that Docker does not override with an empty value, or with `false`.
+const KEPT_IF_EMPTY: [&str; 12] = [
+    "command",
+    "entrypoint",
+    "hostname",
+    "image",
+    "init",
+    "isolation",
+    "read_only",
+    "stdin_open",
+    "stop_signal",
+    "tty",
+    "user",
+    "working_dir",
+];
+
 type Variables = BTreeMap<String, Option<String>>;
 
 /// Merges two files. Where the rules of Compose would give a variable another value, writes Docker's into `environment`.
-pub(super) fn merge_files(reader: &dyn FileReader, base: YamlNode, over: YamlNode) -> YamlNode {
+pub(super) fn merge_files(reader: &dyn FileReader, base: YamlNode, mut over: YamlNode) -> YamlNode {
+    remove_empty_overrides(&base, &mut over);
     let has_text = |value: &Option<String>| value.as_ref().is_some_and(|value| !value.is_empty());
     let mut wanted = BTreeMap::new();
     for (name, later) in services(&over).filter(|(_, later)| !has_tags(later)) {
@@ -41,6 +58,22 @@ pub(super) fn merge_files(reader: &dyn FileReader, base: YamlNode, over: YamlNod
         }
     }
     merged
+}
+
+fn remove_empty_overrides(base: &YamlNode, over: &mut YamlNode) {
+    let is_empty = |node: &YamlNode| match &node.kind {
+        YamlValue::Scalar(value) => value.is_null() || *value == "" || *value == false,
+        YamlValue::List(items) => items.is_empty(),
+        YamlValue::Map(_) => false,
+    };
+    for (name, earlier) in services(base) {
+        let later = over.map_mut().and_then(|file| file.get_mut("services")?.map_mut()?.get_mut(name)?.map_mut());
+        let (Some(earlier), Some(later)) = (earlier.map(), later) else { continue };
+        later.retain(|key, node| {
+            let is_kept = KEPT_IF_EMPTY.contains(&key.as_str()) && earlier.contains_key(key);
+            !is_kept || !is_empty(node) || node.merging != YamlMergeMode::Merge
+        });
+    }
 }
 
 fn services(file: &YamlNode) -> impl Iterator<Item = (&String, &YamlNode)> {
