@@ -197,6 +197,14 @@ fn copy_of_a_directory_has_the_mounts_below_it() {
         shell.ok("skep stop app");
     }
 
+    // A link at the destination is followed.
+    shell.ok("skep start app; skep exec app sh -c 'ln -s /app/data /current; ln -s app/own /link'");
+    shell.ok("skep cp single app:/current; skep cp bound app:/current/; skep cp single app:/link");
+    shell.prints(
+        "skep exec app cat /app/data/single /app/data/bound/file /app/own | xargs; skep stop app",
+        "single bound single",
+    );
+
     // More than the pipes between the two commands can hold.
     shell.ok("head -c 20M /dev/urandom >bound/large; skep cp app:/app/bound - | skep cp - app:/app/share");
     shell.ok("cmp bound/large share/bound/large; skep start app; skep exec app test -s /app/share/bound/large");

@@ -215,6 +215,9 @@ fn monitoring_tools_find_a_docker_with_its_files() {
         format!("skep run --rm -v /var/lib/docker/containers:/logs:ro busybox cat /logs/{id}/{id}-json.log");
     shell.awaits(&read_logs, r#""log":"hello\n""#);
 
+    let mounts = shell.ok("skep run --rm -v /var/lib/docker/containers:/logs:ro busybox cat /proc/mounts");
+    assert!(mounts.contains(" /logs ") && !mounts.contains(" /logs/"), "{mounts}");
+
     shell.ok("skep restart app; skep stop app");
     let events =
         shell.ok("skep events --since 1h --until $(($(date +%s) + 1)) --filter event=die --filter container=app");

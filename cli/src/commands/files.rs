@@ -169,6 +169,11 @@ async fn copy_in(client: &Client, args: &CopyArgs, source: &str, name: &str, pat
     let (dir, archive) = if source == "-" {
         (path.to_owned(), streamed_body(|to| Ok(std::io::copy(&mut std::io::stdin(), to).map(drop)?)))
     } else {
+        // A link at the destination is followed, and not replaced.
+        let link = stat(client, name, path.trim_end_matches('/')).await?.map(|stat| stat.link_target);
+        let slash = if path.ends_with('/') { "/" } else { "" };
+        let followed = link.filter(|target| !target.is_empty()).map(|target| target + slash);
+        let path = followed.as_deref().unwrap_or(path);
         let is_dir = stat(client, name, path).await?.is_some_and(|stat| stat.mode & DIRECTORY != 0);
         let path = if path.is_empty() { "/" } else { path };
         anyhow::ensure!(

@@ -37,9 +37,13 @@ pub fn is_path_of_docker(path: &str) -> bool {
 /// Redirects the bind mounts of Docker's socket and of its containers' directory to those of this daemon.
 pub(in crate::engine) fn replace_paths_of_docker(engine: &EngineConfig, config: &mut ContainerConfig) {
     for mount in &mut config.mounts {
-        let MountSource::Bind { path, .. } = &mut mount.source else { continue };
+        let MountSource::Bind { path, non_recursive, .. } = &mut mount.source else { continue };
         let own = match Path::new(path).strip_prefix(DOCKER_CONTAINERS) {
-            Ok(rest) => Some(engine.data_dir.join("containers").join(rest)),
+            Ok(rest) => {
+                // Copies of the containers' root mounts would keep these in use after a stop.
+                *non_recursive = true;
+                Some(engine.data_dir.join("containers").join(rest))
+            }
             Err(_) => engine.api_sockets.first().filter(|_| is_docker_socket(path)).cloned(),
         };
         if let Some(own) = own {
