@@ -339,6 +339,70 @@ fn routes_replace_traefik_with_its_passwords_and_certificates() {
     assert_eq!(docker.shell("docker ps --format '{{.Names}}' | sort"), "proxy\nshop\n");
 }
 
+#[test]
+fn swarm_gets_its_data_back_and_runs_no_finished_service_again() {
+    require_root!();
+    let cluster = TestCluster::new(2);
+    let Some(dockers) = cluster.hosts().map(Dockerd::install).collect::<Option<Vec<_>>>() else { return };
+    let (host, manager) = (cluster.host(1), &dockers[0]);
+    dockers.iter().for_each(|docker| docker.import_busybox("busybox", "-c 'ENV PATH=/bin'"));
+    let token =
+        manager.shell("docker swarm init --advertise-addr 10.77.0.1 >/dev/null; docker swarm join-token -q worker");
+    dockers[1].shell(&format!("docker swarm join --token {} 10.77.0.1", token.trim()));
+    write(
+        host,
+        "queue.yaml",
+        r#"
+version: "3.8"
+services:
+  broker: {image: busybox, init: true, command: sleep 999, volumes: ["data:/data"], deploy: {replicas: 2, endpoint_mode: dnsrr}}
+  seed:
+    image: busybox
+    command: sh -c "echo run >>/runs/log"
+    volumes: [./runs:/runs]
+    deploy: {restart_policy: {condition: none}, endpoint_mode: dnsrr}
+volumes: {data: {name: "broker{{.Task.Slot}}"}}
+"#,
+    );
+    manager.shell("mkdir runs; docker stack deploy --resolve-image never -c queue.yaml queue");
+    let places = || {
+        manager.shell("docker service ps -f desired-state=running --format '{{.Name}} {{.Node}} {{.CurrentState}}' queue_broker | cut -d' ' -f-3")
+    };
+    let await_brokers =
+        || wait_until("both brokers run", LIMIT, || (places().matches("Running").count() == 2, places()));
+    await_brokers();
+    let seed = || manager.shell("docker service ps --format '{{.DesiredState}} {{.CurrentState}}' queue_seed");
+    wait_until("the seed has ended", LIMIT, || (seed().contains("Shutdown Complete"), seed()));
+    let before = places();
+    // The same name on each host.
+    dockers.iter().for_each(|docker| drop(docker.shell("docker run -d --init --name node.exporter busybox sleep 999")));
+
+    cluster.hosts().for_each(Host::start_daemon);
+    manager.shell("skep init");
+    cluster.host(2).ok(&["join", host.ok(&["swarm", "join-token", "-q", "worker"]).trim(), "10.77.0.1"]);
+    wait_until("both nodes are ready", LIMIT, || {
+        (host.ok(&["node", "ls"]).matches("Ready").count() == 2, String::new())
+    });
+    let expected =
+        ["seed has ended earlier, and is left out", "Skep runs node-exporter-n1, node-exporter-n2, queue now"];
+    assert_has(&manager.shell("skep adopt --yes --all"), &expected);
+    manager.shell("skep adopt --undo --yes -p queue");
+    await_brokers();
+    assert_eq!(places(), before);
+    assert_eq!(manager.shell("cat runs/log"), "run\n");
+    assert!(!manager.shell("docker service inspect -f '{{json .Spec}}' queue_broker").contains("node.id"));
+
+    // Traefik's file is a config of the swarm, and protects a part of a site.
+    manager.import_busybox("traefik:v3", r#"-c 'ENTRYPOINT ["/bin/sh", "-c", "sleep 999", "--"]'"#);
+    write(host, "routers.yml", "http: {routers: {admin: {rule: 'Host(`a.test`) && PathPrefix(`/admin`)'}}}");
+    manager.shell(
+        "docker config create routers routers.yml
+        docker service create -q --no-resolve-image --name proxy --init --constraint node.role==manager --endpoint-mode dnsrr \
+            --config source=routers,target=/routers.yml traefik:v3 --providers.file.filename=/routers.yml",
+    );
+    assert_has(&manager.fails("skep adopt --dry-run --routes --all"), &["router admin in Traefik's files"]);
+}
+
 /// A Compose project whose service appends rising numbers to a file. It takes some seconds to stop, and to get healthy.
 struct Counter<'a> {
     host: &'a Host,

@@ -20,6 +20,8 @@ use crate::inventory::may_run;
 const STOP_CONSTRAINT: &str = "node.id==moved-to-skep";
 /// The longest time for which containers wait until those that they depend on are healthy.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(60);
+/// The longest time for which a replica waits until the swarm has placed the one before it.
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const NO_BODY: Option<&()> = None;
 
@@ -177,9 +179,30 @@ impl Docker {
     pub async fn start_services(&self, services: &[DockerService]) -> Result<(), DockerError> {
         let mut errors = Vec::new();
         for service in services {
-            errors.extend(self.update_service(service, |spec| start(spec, service)).await.err());
+            errors.extend(self.start_service(service).await.err());
         }
         errors.into_iter().max_by_key(DockerError::is_temporary).map_or(Ok(()), Err)
+    }
+
+    /// A constraint applies to all replicas. So those with their own volumes start one by one, each with one more node to choose
+    /// from. A swarm keeps the tasks that satisfy new constraints.
+    async fn start_service(&self, service: &DockerService) -> Result<(), DockerError> {
+        self.update_service(service, |spec| start(spec, service)).await?;
+        for _ in 1..service.slot_nodes.len() {
+            let wanted = self.service(service).await?["Spec"]["Mode"]["Replicated"]["Replicas"].as_u64().unwrap_or(0);
+            let start = Instant::now();
+            while start.elapsed() < PLACEMENT_TIMEOUT {
+                let tasks = self.tasks().await?;
+                if tasks.iter().filter(|task| task.service_id == service.id && !task.node_id.is_empty()).count() as u64
+                    >= wanted
+                {
+                    break;
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            self.update_service(service, |spec| add_replica(spec, service)).await?;
+        }
+        Ok(())
     }
 
     /// Changes a spec as JSON, which keeps the fields that Skep does not know.
@@ -289,6 +312,31 @@ fn start(spec: &mut Value, service: &DockerService) {
         let mount = Mount { source: volume.clone(), target: target.clone(), ..Mount::default() };
         mounts.push(serde_json::to_value(mount).expect("a mount has only string keys"));
     }
+    if !service.slot_nodes.is_empty() {
+        start_first_replicas(spec, service, 1);
+    }
+}
+
+fn exclusion(node: &str) -> Value {
+    format!("node.id!={node}").into()
+}
+
+/// Starts the next replica, unless all have started.
+fn add_replica(spec: &mut Value, service: &DockerService) {
+    if service.slot_nodes.iter().any(|node| constraints(spec).contains(&exclusion(node))) {
+        let started = spec["Mode"]["Replicated"]["Replicas"].as_u64().and_then(|count| usize::try_from(count).ok());
+        start_first_replicas(spec, service, started.unwrap_or(0) + 1);
+    }
+}
+
+/// Scales a service to `count`, and excludes the nodes that only later replicas have. Without such a node, starts all replicas.
+fn start_first_replicas(spec: &mut Value, service: &DockerService, count: usize) {
+    let (first, later) = service.slot_nodes.split_at(count.min(service.slot_nodes.len()));
+    let excluded = BTreeSet::from_iter(later.iter().filter(|node| !first.contains(node)));
+    spec["Mode"]["Replicated"]["Replicas"] = if excluded.is_empty() { service.replicas.into() } else { count.into() };
+    let all = constraints(spec);
+    all.retain(|constraint| service.slot_nodes.iter().all(|node| *constraint != exclusion(node)));
+    all.extend(excluded.into_iter().map(|node| exclusion(node)));
 }
 
 #[cfg(test)]

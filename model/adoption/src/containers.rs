@@ -407,11 +407,9 @@ fn networks(
         return vec![NetworkAttachmentConfig::of_service(&scoped_service_name(application, &provider.key))];
     }
 
-    // Compose numbers its containers. Nobody connects to such a name.
     let is_generated = |alias: &str| {
-        let is_numbered =
-            alias == name && replica.label("com.docker.compose.container-number").is_some_and(|it| name.ends_with(it));
-        is_numbered && name.starts_with(replica.workload()) || replica.container.id.get(..SHORT_ID_LEN) == Some(alias)
+        let is_unused = alias == name && replica.has_numbered_name() && !replica.is_named_by_others();
+        is_unused || replica.container.id.get(..SHORT_ID_LEN) == Some(alias)
     };
     let mut attachments = Vec::new();
     for (network, endpoint) in &replica.container.network_settings.networks {

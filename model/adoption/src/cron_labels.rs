@@ -6,8 +6,6 @@ use skep_model::schedule::Schedule;
 use skep_model::task::RestartCondition;
 use skep_model::{ServiceMode, ServiceSpec, Timestamp};
 
-use crate::fleet::{Fleet, image_name};
-
 const PREFIX: &str = "swarm.cronjob.";
 
 fn label<'a>(spec: &'a ServiceSpec, key: &str) -> Option<&'a str> {
@@ -24,13 +22,13 @@ pub(crate) fn is_scheduled(spec: &ServiceSpec) -> bool {
 }
 
 /// Makes a scheduled job of a service that swarm-cronjob starts. Leaves other services as they are.
-pub(crate) fn translate(fleet: &Fleet, spec: &mut ServiceSpec) -> Result<(), String> {
+pub(crate) fn translate(spec: &mut ServiceSpec, default_zone: &str) -> Result<(), String> {
     if !is_scheduled(spec) {
         return Ok(());
     }
     let text = label(spec, "schedule").unwrap_or_default();
     let own_zone = ["CRON_TZ=", "TZ="].iter().find_map(|key| text.strip_prefix(key)?.split_once(' '));
-    let (time_zone, cron) = own_zone.unwrap_or_else(|| (zone_of_the_tool(fleet), text));
+    let (time_zone, cron) = own_zone.unwrap_or((default_zone, text));
     let schedule = Schedule {
         cron: cron.trim().to_owned(),
         time_zone: time_zone.to_owned(),
@@ -56,13 +54,4 @@ pub(crate) fn translate(fleet: &Fleet, spec: &mut ServiceSpec) -> Result<(), Str
     spec.schedule = Some(schedule);
     spec.labels.retain(|key, _| !key.starts_with(PREFIX));
     Ok(())
-}
-
-/// Returns the variable `TZ` of swarm-cronjob, or an empty name for UTC.
-fn zone_of_the_tool(fleet: &Fleet) -> &str {
-    let services = fleet.services().into_iter().map(|(service, _)| &service.spec.task_template.container);
-    let services = services.map(|container| (&container.image, &container.env));
-    let containers = fleet.replicas().map(|replica| (&replica.container.config.image, &replica.container.config.env));
-    let tools = services.chain(containers).filter(|(image, _)| image_name(image) == "swarm-cronjob");
-    tools.flat_map(|(_, env)| env).find_map(|variable| variable.strip_prefix("TZ=")).unwrap_or_default()
 }

@@ -29,7 +29,11 @@ pub fn differences(plan: &Plan<'_>, project: &ComposeProject) -> Vec<String> {
     for running in &plan.services {
         let key = &running.member.key;
         match project.services.iter().find(|service| service.spec.name == running.spec.name) {
+            Some(_) if running.member.has_finished() => {
+                found.push(format!("{key}: has ended in Docker, and would run again"))
+            }
             Some(written) => found.extend(compare(running, written).into_iter().map(|text| format!("{key}: {text}"))),
+            None if running.member.has_finished() => {}
             None if !running.member.is_running() && project.unselected().any(|name| name == running.spec.name) => {}
             None => found.push(format!("{key}: is in Docker, but not in the files")),
         }
@@ -95,7 +99,17 @@ fn compare(running: &PlannedService<'_>, written: &ComposeService) -> Vec<String
         (Some(_), None) => Some(format!("{name} is only in Docker")),
         (None, _) => Some(format!("{name} is only in the files")),
     };
-    names.into_iter().filter_map(describe).collect()
+    names.into_iter().filter_map(describe).chain(lost_name(running, written)).collect()
+}
+
+/// Describes a name that Compose has given to a container, if others use it and the files do not keep it.
+fn lost_name(running: &PlannedService<'_>, written: &ComposeService) -> Option<String> {
+    let name =
+        running.member.first().filter(|replica| replica.has_numbered_name() && replica.is_named_by_others())?.name();
+    let mut aliases = written.spec.task_template.networks.iter().flat_map(|network| &network.aliases);
+    aliases
+        .all(|alias| alias != name)
+        .then(|| format!("other containers use its name {name}, which is no alias in the files"))
 }
 
 /// Returns the settings that decide what a service does, by their names for people.

@@ -145,17 +145,11 @@ fn add_constraints(plan: &Plan<'_>, service: &PlannedService<'_>, spec: &mut Ser
     if !needs_node || plan.fleet.nodes.len() < 2 || matches!(spec.mode, ServiceMode::Global | ServiceMode::GlobalJob) {
         return;
     }
-    if service.member.keeps_placement() && !has_device {
-        // Without any constraint, `skep up` would keep the service on the node on which it is run.
-        if task.placement.constraints.is_empty() {
-            Arc::make_mut(&mut spec.task_template).placement.constraints.push(ANY_NODE.to_owned());
-        }
-        return;
-    }
     let used: BTreeSet<&str> = service.member.replicas.iter().map(|replica| replica.host.name.as_str()).collect();
     let others = plan.fleet.nodes.values().filter(|name| !used.contains(name.as_str()));
     let added = match Vec::from_iter(&used)[..] {
-        [] => Vec::new(),
+        _ if service.member.keeps_placement() && !has_device => Vec::new(),
+        [] => return,
         [only] => vec![format!("node.hostname=={only}")],
         _ => others.map(|name| format!("node.hostname!={name}")).collect(),
     };
@@ -164,5 +158,9 @@ fn add_constraints(plan: &Plan<'_>, service: &PlannedService<'_>, spec: &mut Ser
         if constraints.iter().all(|known| known.replace(' ', "") != constraint) {
             constraints.push(constraint);
         }
+    }
+    // Without any constraint, `skep up` would move all replicas to the node on which it is run.
+    if constraints.is_empty() {
+        constraints.push(ANY_NODE.to_owned());
     }
 }

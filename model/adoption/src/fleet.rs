@@ -8,8 +8,11 @@ use skep_api_types::container::Container;
 use skep_api_types::docker::{Inventory, PROJECT_LABEL, SERVICE_ID_LABEL, Swarm, SwarmService, TASK_ID_LABEL};
 use skep_api_types::image::ImageConfig;
 use skep_api_types::volume::Volume;
-use skep_model::NodeId;
 use skep_model::owner::NAMESPACE_LABEL;
+use skep_model::task::RestartCondition;
+use skep_model::{NodeId, ServiceMode};
+
+use crate::cron_labels;
 
 /// A node of the cluster whose Docker has answered.
 #[derive(Clone, Debug)]
@@ -108,6 +111,19 @@ impl<'a> Replica<'a> {
             .is_some_and(|hash| self.image().and_then(|image| image.labels.get(key)).is_none_or(|it| it != hash))
     }
 
+    /// Returns whether Compose has chosen the container's name, such as `shop-db-1`.
+    pub(crate) fn has_numbered_name(&self) -> bool {
+        let name = self.name();
+        name.starts_with(self.workload())
+            && self.label("com.docker.compose.container-number").is_some_and(|it| name.ends_with(it))
+    }
+
+    /// Returns whether a variable or an argument of another container on the host has this container's name.
+    pub(crate) fn is_named_by_others(&self) -> bool {
+        let others = self.host.docker.containers.iter().filter(|other| other.id != self.container.id);
+        others.flat_map(|other| other.config.env.iter().chain(&other.args)).any(|text| text.contains(self.name()))
+    }
+
     pub(crate) fn image(&self) -> Option<&'a ImageConfig> {
         self.host.docker.images.get(&self.container.image)
     }
@@ -150,6 +166,24 @@ impl<'a> Member<'a> {
             || replica.label(SERVICE_ID_LABEL).is_some_and(|id| ids.contains(&id))
     }
 
+    /// Returns whether this is a service of a swarm that has done its work, such as a migration. A change of its spec or of its
+    /// replicas would run it again, so it is left as it is.
+    pub(crate) fn has_finished(&self) -> bool {
+        let Some(((service, _), swarm)) = self.service.zip(self.swarm()) else { return false };
+        let spec = &service.spec;
+        let can_end = spec.mode.is_job()
+            || spec
+                .task_template
+                .restart_policy
+                .as_ref()
+                .is_some_and(|policy| policy.condition != RestartCondition::Any);
+        let has_tasks = self.is_running() || swarm.tasks.iter().any(|task| task.service_id == service.id);
+        can_end
+            && !has_tasks
+            && spec.mode != (ServiceMode::Replicated { replicas: 0 })
+            && !cron_labels::is_scheduled(spec)
+    }
+
     /// Returns whether this is a service of a swarm that needs nothing of the nodes on which it happens to run. Its bind mounts
     /// are only read, or are on shared storage.
     pub(crate) fn keeps_placement(&self) -> bool {
@@ -173,7 +207,7 @@ impl<'a> Workload<'a> {
     /// Returns whether Docker runs a part of the workload, or its swarm could start one.
     #[must_use]
     pub fn is_active(&self) -> bool {
-        self.members.iter().any(|member| member.service.is_some() || member.is_running())
+        self.members.iter().any(|member| member.service.is_some() && !member.has_finished() || member.is_running())
     }
 
     /// Returns the IDs of its services and containers.

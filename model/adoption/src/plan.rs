@@ -172,9 +172,12 @@ impl<'a> Plan<'a> {
         self.fleet.nodes.len() > 1
     }
 
-    /// Returns whether a service of Compose has done its work earlier, as one that resets a database. It must not run
+    /// Returns whether a service has done its work earlier, as one that resets a database. It must not run
     /// again unless the user's files say so.
     pub(crate) fn is_idle(&self, service: &PlannedService<'_>) -> bool {
+        if service.member.has_finished() {
+            return true;
+        }
         let Some(own) = service.member.first().filter(|it| it.is_of_compose() && !it.is_running()) else {
             return false;
         };
@@ -405,8 +408,11 @@ impl<'a> Plan<'a> {
         for PlannedService { member, spec } in &self.services {
             let key = &member.key;
             match project.services.iter().find(|service| service.spec.name == spec.name) {
-                _ if member.is_running() || member.service.is_some() => {}
+                _ if member.is_running() || member.service.is_some() && !member.has_finished() => {}
                 None => self.remarks.warn(format!("{key} has ended earlier, and is left out")),
+                Some(_) if member.has_finished() => {
+                    self.remarks.warn(format!("{key} has ended earlier, and runs again"))
+                }
                 Some(_) if is_stopped => {}
                 Some(_) => {
                     self.remarks.warn(format!("{key} does not run now: Skep starts it, as 'docker compose up' would"))

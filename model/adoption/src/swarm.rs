@@ -12,7 +12,7 @@ use skep_model::{NodeId, ServiceMode, ServiceSpec};
 use crate::Remarks;
 use crate::containers::is_anonymous;
 use crate::cron_labels;
-use crate::fleet::{Fleet, Host, Member};
+use crate::fleet::{Fleet, Host, Member, image_name};
 
 /// The label that stands for a node's role in Docker's swarm, if its role in the cluster is another one.
 const ROLE_LABEL: &str = "docker-role";
@@ -52,10 +52,11 @@ impl<'a> SwarmMember<'a> {
             remarks.block(format!("job {name} is running: wait until it has ended"));
         }
         self.check_socket(remarks);
+        self.check_unseen_data(remarks);
 
         let mut spec =
             ServiceSpec { name: scoped_service_name(application, &self.member.key), ..self.service.spec.clone() };
-        if let Err(reason) = cron_labels::translate(self.fleet, &mut spec) {
+        if let Err(reason) = cron_labels::translate(&mut spec, zone_of_swarm_cronjob(self.fleet)) {
             remarks.block(format!("cannot translate the labels of swarm-cronjob on service {name}: {reason}"));
         }
         spec.endpoint_spec.get_or_insert_default().ports.clone_from(&self.service.ports);
@@ -84,6 +85,21 @@ impl<'a> SwarmMember<'a> {
             }
         }
         spec
+    }
+
+    /// Blocks a stopped service whose volume may be on a host about which nothing is known.
+    fn check_unseen_data(&self, remarks: &mut Remarks) {
+        let spec = &self.service.spec;
+        let has_volume = spec.task_template.container.mounts.iter().any(|mount| mount.local_volume().is_some());
+        let unseen = self.swarm.nodes.iter().find(|node| self.fleet.swarm_host(&node.id).is_none());
+        if let Some(node) =
+            unseen.filter(|_| has_volume && self.member.replicas.is_empty() && !self.member.has_finished())
+        {
+            remarks.block(format!(
+                "service {} has no task, and its data may be on {}: see 'skep node add', or remove that host from Docker's swarm",
+                spec.name, node.hostname
+            ));
+        }
     }
 
     /// Blocks a tool that asks a manager of Docker for the services, and would get the socket of a worker.
@@ -133,6 +149,7 @@ impl<'a> SwarmMember<'a> {
     pub(crate) fn docker_service(&self, remarks: &mut Remarks) -> Option<DockerService> {
         let spec = &self.service.spec;
         let replicas = match spec.mode {
+            _ if self.member.has_finished() => return None,
             // A replica would run the job at once. swarm-cronjob scales the service up when the time comes.
             ServiceMode::Replicated { .. } if cron_labels::is_scheduled(spec) => Some(0),
             ServiceMode::Replicated { replicas } => Some(replicas),
@@ -163,6 +180,17 @@ impl<'a> SwarmMember<'a> {
             [only] => vec![format!("node.id=={only}")],
             _ => others.map(|node| format!("node.id!={}", node.id)).collect(),
         };
+        let has_volume_per_slot = spec.task_template.container.mounts.iter().any(|mount| mount.source.contains("{{"));
+        if has_volume_per_slot && replicas.is_some() && used.len() > 1 {
+            service.slot_nodes =
+                self.member.replicas.iter().map(|replica| replica.host.docker.swarm_node.clone()).collect();
+            if service.slot_nodes.len() > used.len() {
+                remarks.warn(format!(
+                    "if {} goes back, Docker may start a replica on another node than its volume, as after any restart",
+                    spec.name
+                ));
+            }
+        }
         let anonymous = mounts().filter(|mount| is_anonymous(mount));
         service.return_volumes = anonymous.map(|mount| (mount.destination.clone(), mount.name.clone())).collect();
         if self.member.replicas.len() > 1 && !std::mem::take(&mut service.return_volumes).is_empty() {
@@ -173,4 +201,13 @@ impl<'a> SwarmMember<'a> {
         }
         Some(service)
     }
+}
+
+/// Returns the variable `TZ` of swarm-cronjob, or an empty name for UTC.
+fn zone_of_swarm_cronjob(fleet: &Fleet) -> &str {
+    let services = fleet.services().into_iter().map(|(service, _)| &service.spec.task_template.container);
+    let services = services.map(|container| (&container.image, &container.env));
+    let containers = fleet.replicas().map(|replica| (&replica.container.config.image, &replica.container.config.env));
+    let tools = services.chain(containers).filter(|(image, _)| image_name(image) == "swarm-cronjob");
+    tools.flat_map(|(_, env)| env).find_map(|variable| variable.strip_prefix("TZ=")).unwrap_or_default()
 }

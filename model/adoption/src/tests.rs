@@ -180,6 +180,39 @@ fn service_is_only_pinned_if_it_writes_to_a_local_disk() {
 }
 
 #[test]
+fn replicas_with_local_files_on_all_nodes_stay_there() {
+    let task = |id: &str| {
+        container(
+            id,
+            json!({"Config": {"Labels": {"com.docker.swarm.service.id": "s", "com.docker.swarm.task.id": id}}}),
+        )
+    };
+    let mounts = json!([{"Type": "bind", "Source": "/srv/files", "Target": "/files"}]);
+    let swarm = json!({
+        "Nodes": [{"ID": "a", "IsManager": true}, {"ID": "b"}],
+        "Services": [{"ID": "s", "Spec": {"Name": "app", "TaskTemplate": {"ContainerSpec": {"Mounts": mounts}}}}],
+        "Tasks": [{"ID": "t1", "ServiceID": "s", "NodeID": "a"}, {"ID": "t2", "ServiceID": "s", "NodeID": "b"}],
+    });
+    let first = host(1, json!({"SwarmNode": "a", "Swarm": swarm, "Containers": [task("t1")]}));
+    let (file, _) = adopt(vec![first, host(2, json!({"SwarmNode": "b", "Containers": [task("t2")]}))], "app", None);
+    assert!(file.ends_with("node.platform.os==linux"), "{file}");
+}
+
+#[test]
+fn container_keeps_a_generated_name_that_another_one_uses() {
+    let labels = json!({
+        "com.docker.compose.project": "pg", "com.docker.compose.service": "db", "com.docker.compose.config-hash": "1",
+        "com.docker.compose.container-number": "1",
+    });
+    for (variable, is_kept) in [("DB_HOST=pg-db-1", true), ("DB_HOST=db", false)] {
+        let db = container("pg-db-1", json!({"Config": {"Labels": labels}}));
+        let api = container("api", json!({"Config": {"Env": [variable]}}));
+        let (file, _) = adopt(vec![host(1, json!({"Containers": [db, api]}))], "pg", None);
+        assert_eq!(file.contains("aliases: - pg-db-1"), is_kept, "{file}");
+    }
+}
+
+#[test]
 fn labels_of_swarm_cronjob_become_a_schedule() {
     let translate = |schedule: &str| {
         let labels = json!({"swarm.cronjob.enable": "true", "swarm.cronjob.schedule": schedule});

@@ -10,6 +10,7 @@ mod settings;
 mod support;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
 pub use certificates::certificates;
@@ -132,6 +133,31 @@ impl<'a> Traefik<'a> {
         self.settings.get("configfile").into_iter().chain(CONFIG_FILES).map(str::to_owned).collect()
     }
 
+    /// Returns the configs of a swarm that Traefik has at `path` or below it, by their paths. A copy from its container only has
+    /// their empty mount points.
+    pub fn mounted_configs(&self, path: &str) -> anyhow::Result<BTreeMap<String, SecretBytes>> {
+        let Some(((service, _), swarm)) = self.member.service.zip(self.member.swarm()) else {
+            return Ok(BTreeMap::new());
+        };
+        let container = &service.spec.task_template.container;
+        if let Some(secret) =
+            container.secrets.iter().find(|it| Path::new("/run/secrets").join(&it.file.name).starts_with(path))
+        {
+            bail!("cannot read Traefik's {path}, because it is the secret {}: leave out --routes", secret.secret_name);
+        }
+        let mut files = BTreeMap::new();
+        for used in &container.configs {
+            let target = Path::new("/").join(&used.file.name);
+            if target.starts_with(path) {
+                let config =
+                    swarm.configs.iter().find(|config| config.name == used.config_name && config.templating.is_none());
+                let config = config.with_context(|| format!("cannot read Traefik's config {}", used.config_name))?;
+                files.insert(target.display().to_string(), config.data.clone());
+            }
+        }
+        Ok(files)
+    }
+
     /// Uses the file at `path`. As in Traefik, it replaces the arguments and the variables.
     pub fn set_config(&mut self, path: &str, content: &[u8]) -> anyhow::Result<()> {
         self.settings = Settings::of_file(path, content).with_context(|| format!("cannot read Traefik's {path}"))?;
@@ -143,7 +169,7 @@ impl<'a> Traefik<'a> {
     pub fn dynamic_path(&self) -> Option<String> {
         let path =
             self.settings.get("providers.file.directory").or_else(|| self.settings.get("providers.file.filename"))?;
-        Some(std::path::Path::new("/").join(path).display().to_string())
+        Some(Path::new("/").join(path).display().to_string())
     }
 
     /// Adds one of the files at [`dynamic_path`](Self::dynamic_path).
@@ -160,7 +186,7 @@ impl<'a> Traefik<'a> {
     pub fn certificate_files(&self) -> BTreeSet<String> {
         let resolvers = self.settings.groups("certificatesresolvers").into_values();
         let paths = resolvers.map(|resolver| resolver.get("acme.storage").unwrap_or("acme.json").to_owned());
-        paths.map(|path| std::path::Path::new("/").join(path).display().to_string()).collect()
+        paths.map(|path| Path::new("/").join(path).display().to_string()).collect()
     }
 
     /// Gives the services of all plans their routes. Returns the secrets that the routes of each plan need, by name. Reasons
@@ -295,8 +321,8 @@ impl<'a> Traefik<'a> {
                 let route = Route { http_only: !is_secure, ..Route::at(&format!("{host}{path}")) };
                 let mut route = middlewares.apply(route, &names, &addresses)?;
                 if let Some(route) = route.as_mut() {
-                    // Without it, /admin.php would get the route for /.
-                    route.plain_prefix = route.is_restricted() && !path.is_empty() && !path.ends_with('/');
+                    // In Traefik, /admin also matches /admin.php.
+                    route.plain_prefix = !path.is_empty() && !path.ends_with('/');
                     if route.redirect.is_empty() {
                         set_backend(route, member, labels, router)?;
                     }

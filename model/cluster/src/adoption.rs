@@ -228,6 +228,9 @@ pub struct DockerService {
     pub return_constraints: Vec<String>,
     /// The anonymous volumes that the new task gets again, by their targets.
     pub return_volumes: BTreeMap<String, String>,
+    /// The ID of each replica's node, if each has a volume of its own. Empty if any replica may take any of these nodes.
+    #[added]
+    pub slot_nodes: Vec<String>,
 }
 
 /// The data that one replica has at one of its mounts.

@@ -207,7 +207,10 @@ impl Files {
             match fs::read_to_string(path) {
                 Ok(old) if old == *text => return Ok(()),
                 // The user may have edited it.
-                Ok(_) => fs::rename(path, path.with_extension("yaml.old"))?,
+                Ok(_) => {
+                    let mut names = (1..u32::MAX).map(|number| path.with_extension(format!("yaml.old{number}")));
+                    fs::rename(path, names.find(|name| !name.exists()).ok_or(io::ErrorKind::AlreadyExists)?)?;
+                }
                 Err(_) => {}
             }
             // Variables may have passwords.

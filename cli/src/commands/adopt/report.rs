@@ -98,6 +98,7 @@ pub(super) async fn print_plan(
             None => format!("a new image {}", service.image),
         }];
         facts.extend(service.spec.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports).map(describe_port));
+        facts.extend(service.spec.schedule.iter().map(|schedule| format!("schedule \"{}\"", schedule.cron)));
         for route in &service.spec.routes {
             let certificate =
                 if request.certificates.contains_key(&route.host) { " with Traefik's certificate" } else { "" };

@@ -67,19 +67,14 @@ async fn replace<'a>(
     mut traefik: Traefik<'_>,
     mut plans: Vec<Plan<'a>>,
 ) -> anyhow::Result<Vec<(Plan<'a>, Routes)>> {
-    let container = traefik.member.first();
-    let read = async |path: &str| match container {
-        Some(replica) => docker::files(client, replica.host.node, &replica.container.id, path).await,
-        None => Ok(BTreeMap::new()),
-    };
     for path in traefik.config_files() {
-        if let Some((_, content)) = read(&path).await?.pop_first() {
+        if let Some((_, content)) = read(client, &traefik, &path).await?.pop_first() {
             traefik.set_config(&path, content.expose())?;
             break;
         }
     }
     if let Some(path) = traefik.dynamic_path() {
-        for (file, content) in read(&path).await? {
+        for (file, content) in read(client, &traefik, &path).await? {
             traefik.add_dynamic(&file, content.expose())?;
         }
     }
@@ -91,7 +86,7 @@ async fn replace<'a>(
     let secrets = traefik.translate(&mut plans, &cluster);
     let mut stores = Vec::new();
     for path in traefik.certificate_files() {
-        stores.extend(read(&path).await?.pop_first().map(|(_, content)| (path, content)));
+        stores.extend(read(client, &traefik, &path).await?.pop_first().map(|(_, content)| (path, content)));
     }
 
     let mut planned = Vec::new();
@@ -111,6 +106,18 @@ async fn replace<'a>(
     let asked = Vec::from_iter(asked.map(|auth| auth.service.clone()));
     planned.sort_by_key(|(plan, _)| !plan.services.iter().any(|service| asked.contains(&service.spec.name)));
     Ok(planned)
+}
+
+/// Returns the file at `path` in Traefik's container, or the files below it. A missing path has none.
+async fn read(client: &Client, traefik: &Traefik<'_>, path: &str) -> anyhow::Result<BTreeMap<String, SecretBytes>> {
+    let replica = traefik.member.first().context("Traefik has no container")?;
+    let mut files = docker::files(client, replica.host.node, &replica.container.id, path).await?;
+    let configs = traefik.mounted_configs(path)?;
+    if !configs.is_empty() {
+        files.retain(|_, content| !content.is_empty());
+    }
+    files.extend(configs);
+    Ok(files)
 }
 
 fn routes_of<'p>(plan: &'p Plan<'_>) -> impl Iterator<Item = &'p Route> {

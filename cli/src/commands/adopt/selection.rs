@@ -22,11 +22,21 @@ pub(super) struct Selected<'a> {
     pub(super) workloads: Vec<Workload<'a>>,
 }
 
-impl<'a> Selected<'a> {
-    fn of(workload: &Workload<'a>) -> anyhow::Result<Self> {
-        let name = workload.name.clone();
-        check_name(&name).with_context(|| format!("adopt {name} on its own, with another name in --project-name"))?;
-        Ok(Self { old_name: Some(name.clone()), name, workloads: vec![workload.clone()] })
+/// Adds an application for each workload. One whose name is invalid or ambiguous gets a similar one.
+fn add_each<'a>(applications: &mut Vec<Selected<'a>>, workloads: &[&Workload<'a>]) {
+    for workload in workloads {
+        let mut name = workload.name.clone();
+        let is_ambiguous = workloads.iter().filter(|other| other.name == name).count() > 1
+            || applications.iter().any(|other| other.name == name);
+        if let Some(host) = workload.hosts().first().filter(|_| is_ambiguous) {
+            name = format!("{name}-{}", host.name);
+        }
+        let name = name.replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "-");
+        applications.push(Selected {
+            name,
+            old_name: Some(workload.name.clone()),
+            workloads: vec![(*workload).clone()],
+        });
     }
 }
 
@@ -40,7 +50,9 @@ pub(super) fn application_names(args: &AdoptArgs) -> anyhow::Result<Vec<String>>
         Some(name) => vec![name.clone()],
         None => args.names.iter().map(|text| without_node(text).to_owned()).collect(),
     };
-    names.iter().try_for_each(|name| check_name(name).context("choose a name with --project-name"))?;
+    if let [only] = &names[..] {
+        check_name(only).context("choose a name with --project-name")?;
+    }
     ensure!(
         names.len() == 1 || args.file.is_empty() && args.output.is_none(),
         "--file and --output are for one application: each of several gets NAME/compose.yaml"
@@ -65,9 +77,15 @@ pub(super) async fn select<'a>(
         ensure!(survey.unknown.is_empty(), "cannot find everything that Docker runs:{}", survey.gaps());
         ensure!(!available.is_empty(), "Docker runs nothing that has not moved yet: see 'skep adopt'");
         if !stopped.is_empty() {
-            print_warning(format!("these are stopped, and only move if you name them: {}", names(&stopped, ", ")));
+            print_warning(format!(
+                "these are stopped or have ended, and only move if you name them: {}",
+                names(&stopped, ", ")
+            ));
         }
-        return available.into_iter().map(Selected::of).collect();
+        let mut applications = Vec::new();
+        add_each(&mut applications, &available);
+        applications.sort_by(|left, right| left.name.cmp(&right.name));
+        return Ok(applications);
     }
 
     let mut applications = named(args, survey)?;
@@ -79,7 +97,7 @@ pub(super) async fn select<'a>(
     others.retain(|other| chosen.iter().all(|workload| workload.ids() != other.ids()));
     let neighbours = connected(&chosen, &others);
     if !neighbours.is_empty() && wants_too(args, &neighbours)? {
-        applications.extend(neighbours.into_iter().map(Selected::of).collect::<anyhow::Result<Vec<_>>>()?);
+        add_each(&mut applications, &neighbours);
     }
     Ok(applications)
 }
@@ -99,10 +117,12 @@ fn named<'a>(args: &AdoptArgs, survey: &'a Survey) -> anyhow::Result<Vec<Selecte
         }
     }
     let old_name = if let [only] = &args.names[..] { Some(without_node(only).to_owned()) } else { None };
+    let mut applications = Vec::new();
     match args.project_name.clone().or_else(|| old_name.clone()) {
-        Some(name) => Ok(vec![Selected { name, old_name, workloads }]),
-        None => workloads.iter().map(Selected::of).collect(),
+        Some(name) => applications.push(Selected { name, old_name, workloads }),
+        None => add_each(&mut applications, &Vec::from_iter(&workloads)),
     }
+    Ok(applications)
 }
 
 /// Offers to move the workloads that share a network with the named ones. A script only gets the command for that.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, bail};
 use hyper::Method;
 use skep_adoption::Workload;
 use skep_api_types::adoption::Adoption;
@@ -130,6 +130,11 @@ pub(super) async fn resume(client: &Client, names: &[String], wait: DetachArg) -
     let runs =
         |name: &String| find(&adoptions, name).is_some_and(|it| it.phase == AdoptionPhase::Adopted && it.has_services);
     let Some(first) = names.first().filter(|_| names.iter().all(runs)) else { return Ok(false) };
+    for name in names {
+        if deployment::services(client, name).await?.is_empty() {
+            return Ok(false);
+        }
+    }
     let names = names.join(", ");
     print_prose(&format!("Skep already runs {names}. 'skep adopt --undo -p {first}' gives it back to Docker."))?;
     Ok(true)
@@ -142,11 +147,10 @@ pub(super) fn require_not_adopted(
     workloads: &[Workload<'_>],
 ) -> anyhow::Result<()> {
     let Some(adoption) = find(adoptions, name).filter(|it| it.phase == AdoptionPhase::Adopted) else { return Ok(()) };
-    ensure!(!adoption.has_services, "Skep already runs {name}: leave it out");
     let mut ids = workloads.iter().flat_map(Workload::ids);
     if ids.any(|id| adoption.parts.contains(id)) {
         bail!(
-            "{name} was adopted, and then removed from Skep. 'skep up' starts it on Skep's data, and 'skep adopt --undo \
+            "{name} has already moved. If it does not run, 'skep up' starts it on Skep's data, and 'skep adopt --undo \
              -p {name}' on Docker's older data"
         );
     }
@@ -214,7 +218,8 @@ pub(super) async fn undo(
     ) {
         (AdoptionPhase::Adopted, error) => {
             bail!(
-                "nothing was changed: {}\nIf Docker has the data that you want, run 'skep down -p {name}', and start it in Docker yourself.",
+                "nothing was changed: {}\nIf Docker has the data that you want, run 'skep down -p NAME' for {names}, and deploy {pronoun} to \
+                 Docker again. That gives the services of a swarm their replicas, ports and constraints back.",
                 escape_controls(&error.unwrap_or_default())
             )
         }

@@ -60,6 +60,8 @@ fn is_trusted(range: &str, cluster: &ClusterSettings) -> bool {
 fn is_understood(key: &str, settings: &Settings) -> bool {
     let value = settings.get(key).unwrap_or_default();
     match Vec::from_iter(key.split('.').map(|part| part.split('[').next().unwrap_or_default()))[..] {
+        // An empty file.
+        [""] => true,
         [section, ..] if OBSERVING.contains(&section) => true,
         ["entrypoints", _, "address" | "asdefault" | "http3" | "observability" | "transport", ..]
         | ["entrypoints", _, "http", "middlewares" | "redirections" | "tls", ..]
