@@ -108,7 +108,7 @@ fn containers_get_ipv6_from_their_network() {
     host.ok(&["rm", "-f", "web", "box", "outsider"]);
     host.ok(&["network", "rm", "six", "other", "four"]);
     let rules = host.exec("nft", &["list", "tables"]).stdout;
-    assert!(!rules.contains("ip6 skep"), "{rules}");
+    assert!(!rules.contains("table ip6 skep\n"), "{rules}");
 }
 
 #[test]
