@@ -6,6 +6,7 @@ pub(crate) mod archive;
 pub(crate) mod attached_streams;
 pub(crate) mod cdi;
 pub(crate) mod cgroup;
+pub(crate) mod closing;
 pub(crate) mod config;
 pub(crate) mod devices;
 pub(crate) mod egress;

@@ -14,6 +14,7 @@ use skep_host_files::disk;
 use skep_host_files::mounts::{is_mounted, unmount, unmount_below};
 use skep_log_drivers::config::FileFormat;
 
+use crate::container::closing::Closing;
 use crate::container::config::{ContainerConfig, FileMount, InMemoryFile, NetworkMode};
 use crate::container::id_map::UserRemap;
 
@@ -47,6 +48,7 @@ pub(crate) struct ContainerDirs {
     /// The user namespace mapping, if the container has one.
     pub(crate) remap: Option<UserRemap>,
     pub(crate) storage: Arc<dyn StorageBackend>,
+    pub(crate) closing: Closing,
 }
 
 impl ContainerDirs {
@@ -155,6 +157,7 @@ impl ContainerDirs {
             mount_dir: within(&self.mount_dir),
             remap: self.remap.clone(),
             storage: self.storage.clone(),
+            closing: self.closing.clone(),
         }
     }
 
@@ -195,6 +198,7 @@ impl ContainerDirs {
 
     /// Creates and mounts the root file system from `layers`, the lowest first.
     pub(crate) fn mount_root(&self, layers: &[PathBuf]) -> io::Result<()> {
+        self.closing.wait();
         self.storage.mount_root(self, layers)
     }
 
@@ -299,6 +303,15 @@ impl ContainerDirs {
         unmount_below(&[&self.mount_dir, &self.run, &self.data, &self.mapped_path(&self.data)]).and(root_unmounted)
     }
 
+    /// Like [`unmount`](Self::unmount), but does not wait until the kernel has closed the root. The next mount and the
+    /// removal do.
+    pub(crate) fn detach(&self) -> io::Result<()> {
+        let root = fs::File::open(self.rootfs());
+        let unmounted = self.unmount();
+        self.closing.start(root);
+        unmounted
+    }
+
     /// Creates the directory for the container's record.
     pub(crate) fn create_data_dir(&self) -> io::Result<()> {
         disk::create_dir(&self.data)
@@ -307,6 +320,7 @@ impl ContainerDirs {
     /// Unmounts the container's file systems and removes its directories. Once this returns, a
     /// power cut cannot bring the container back.
     pub(crate) fn remove(&self) -> io::Result<()> {
+        self.closing.wait();
         self.unmount()?;
         [&self.mount_dir, &self.run, &self.data].into_iter().try_for_each(|dir| remove_all(dir))?;
         disk::sync_directory_of(&self.data)

@@ -472,6 +472,7 @@ mod tests {
             run: PathBuf::new(),
             mount_dir: PathBuf::new(),
             remap: None,
+            closing: Default::default(),
             storage: StorageDriver::Overlay2.open(Path::new("")),
         };
         let record = ContainerRecord {

@@ -95,6 +95,7 @@ impl Containers {
             mount_dir: self.config.mounts_dir.join("containers").join(id),
             remap: id_map.map(|map| self.remap(map.clone())),
             storage: config.storage.open(&self.config.data_dir),
+            closing: Default::default(),
         }
     }
 

@@ -311,7 +311,7 @@ impl Launcher {
                 Some(runtime) => RuntimeCli { runtime, root: &root }.delete(id, &dirs.data),
                 None => delete_runtime_state(&root.join(id)),
             };
-            let unmounted = dirs.unmount();
+            let unmounted = dirs.detach();
             deleted.and(unmounted)
         });
         if let Err(error) = result.await.map_err(io::Error::other).flatten() {

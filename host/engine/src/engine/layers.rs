@@ -25,7 +25,8 @@ impl MountedLayers {
         let data = store.create_staging_dir()?;
         let run = data.join("run");
         let mount_dir = data.join("shown");
-        let mounted = Self { dirs: ContainerDirs { data, run, mount_dir, remap: None, storage } };
+        let mounted =
+            Self { dirs: ContainerDirs { data, run, mount_dir, remap: None, storage, closing: Default::default() } };
         let dirs: Vec<PathBuf> = layers.iter().map(|layer| store.layer_dir(layer)).collect();
         store.require_usable(layers)?;
         mounted.dirs.mount_root(&dirs)?;

@@ -19,7 +19,14 @@ fn dirs(directory: &Path, id: &str) -> ContainerDirs {
     let data = directory.join("containers").join(id);
     let run = data.join("no-run-dir");
     let mount_dir = data.join("no-mount-dir");
-    ContainerDirs { data, run, mount_dir, remap: None, storage: StorageDriver::Overlay2.open(directory) }
+    ContainerDirs {
+        data,
+        run,
+        mount_dir,
+        remap: None,
+        closing: Default::default(),
+        storage: StorageDriver::Overlay2.open(directory),
+    }
 }
 
 fn running_at(address: Ipv4Addr) -> ContainerState {

@@ -107,7 +107,14 @@ fn restarted_daemon(dir: &Path) -> (Arc<Networks>, Arc<Container>) {
         restarts: 0,
     };
     let storage = StorageDriver::Overlay2.open(dir);
-    let dirs = ContainerDirs { data: dir.into(), run: dir.into(), mount_dir: dir.into(), remap: None, storage };
+    let dirs = ContainerDirs {
+        data: dir.into(),
+        run: dir.into(),
+        mount_dir: dir.into(),
+        remap: None,
+        closing: Default::default(),
+        storage,
+    };
     let container = Arc::new(Container::from_record(ID.into(), dirs, record));
     let table = Arc::new(ContainerTable::default());
     table.lock_mut().insert(ID.into(), container.clone());
