@@ -1,16 +1,18 @@
 //! Stores the layers of images on disk.
 //!
 //! A layer consists of a directory with its files, the archive it was unpacked from, and a marker
-//! file. The marker is written last, after the directory and the archive were synced to disk. A
-//! layer without a marker may have been damaged by a power cut. Before such a layer is used, its
-//! files are compared with its archive. If they differ, the archive is unpacked again.
+//! file. An image only waits for the sync of its archives. The directories are synced in the background, and then
+//! get their markers. A layer without a marker may have been damaged by a power cut, so its archive is unpacked again
+//! before it is used.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::time::{Duration, Instant};
 
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use skep_errors::with_causes;
 use skep_host_files::disk;
 
@@ -22,6 +24,8 @@ use crate::unpack;
 const DESCRIPTOR_EXTENSION: &str = "json";
 /// Extension of the marker file of a complete layer. The file contains the layer's digest.
 const MARKER_EXTENSION: &str = "whole";
+/// The time until the directories of new layers are synced. The image's first container would otherwise wait for the disk.
+const SYNC_DELAY: Duration = Duration::from_secs(3);
 
 /// The minimum length to which a layer's directory name may be shortened in overlayfs mount
 /// options, in characters.
@@ -39,20 +43,29 @@ pub(crate) enum LayerIntegrity {
 #[derive(Debug)]
 pub(crate) struct LayerStore {
     dir: PathBuf,
-    /// Layers stored by this process that are not yet synced to disk. The lock is held while a
-    /// layer is stored, synced or checked.
-    unsynced: Mutex<BTreeSet<Digest>>,
+    /// Usable layers that have no marker yet. The lock is held while a layer is stored or checked.
+    unsynced: Mutex<BTreeMap<Digest, Unsynced>>,
+    this: Weak<Self>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Unsynced {
+    Everything,
+    /// The archive is durable since this time.
+    Directory(Instant),
+    /// An earlier process has stored the layer, and the disk has no room to unpack it again. It gets no marker.
+    OnlyCompared,
 }
 
 impl LayerStore {
-    pub(crate) fn open(dir: &Path) -> Self {
+    pub(crate) fn open(dir: &Path) -> Arc<Self> {
         for sub in ["layers", "blobs", "incoming"] {
             disk::prepare_store(&dir.join(sub));
         }
-        Self { dir: dir.to_owned(), unsynced: Mutex::default() }
+        Arc::new_cyclic(|this| Self { dir: dir.to_owned(), unsynced: Mutex::default(), this: this.clone() })
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeSet<Digest>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Digest, Unsynced>> {
         self.unsynced.lock().expect("no thread panics while holding the lock")
     }
 
@@ -95,12 +108,12 @@ impl LayerStore {
         if self.is_marked(diff_id) {
             return Ok(LayerIntegrity::Verified);
         }
-        let unsynced = self.lock();
+        let mut unsynced = self.lock();
         // Another thread may have verified the layer while this thread waited for the lock.
-        if unsynced.contains(diff_id) || self.is_marked(diff_id) {
+        if unsynced.contains_key(diff_id) || self.is_marked(diff_id) {
             return Ok(LayerIntegrity::Verified);
         }
-        self.verify_or_repair(diff_id)
+        self.verify_or_repair(diff_id, &mut unsynced)
     }
 
     fn is_marked(&self, diff_id: &Digest) -> bool {
@@ -108,15 +121,19 @@ impl LayerStore {
         marker.is_ok_and(|marked| marked == diff_id.as_str()) && self.path(diff_id).is_dir()
     }
 
-    /// Compares a layer's files with its archive. If they differ, unpacks the archive again.
-    fn verify_or_repair(&self, diff_id: &Digest) -> io::Result<LayerIntegrity> {
+    /// Unpacks a layer's archive again. A layer that is mounted has not seen a power cut, so it is only compared.
+    fn verify_or_repair(
+        &self,
+        diff_id: &Digest,
+        unsynced: &mut BTreeMap<Digest, Unsynced>,
+    ) -> io::Result<LayerIntegrity> {
         let dir = self.path(diff_id);
         let archive = self.archive(diff_id);
         if !archive.exists() {
             return Err(unusable_layer_error(diff_id, "is missing"));
         }
         tracing::info!(layer = %diff_id, "verifying a layer against its archive");
-        let difference = match unpack::compare(File::open(&archive)?, &dir) {
+        let difference = match self.compare(File::open(&archive)?, diff_id) {
             Ok((digest, difference)) if digest == *diff_id => difference,
             Ok(_) | Err(_) if !dir.is_dir() || has_only_empty_files(&dir) => {
                 return Err(unusable_layer_error(diff_id, "is damaged"));
@@ -126,20 +143,36 @@ impl LayerStore {
                 return Ok(LayerIntegrity::Unverified);
             }
         };
-        if let Some(path) = difference {
-            let new = self.create_staging_dir()?;
-            let unpacked = unpack::unpack(File::open(&archive)?, &new, diff_id).map_err(io::Error::other);
-            let repaired = unpacked.and_then(|_| self.replace(&new, diff_id));
-            if let Err(error) = repaired {
-                // Ignore cleanup errors, so that the caller sees the original error.
-                let _ = skep_host_files::removal::remove_tree(&new);
-                return Err(error);
+        // The comparison does not cover whiteouts, owners and attributes.
+        let unpacked = if difference.is_some() || !is_mounted(diff_id)? { self.unpack_again(diff_id) } else { Ok(()) };
+        match (unpacked.and_then(|()| self.sync_files()).and_then(|()| self.mark(diff_id)), difference) {
+            (Ok(()), None) => {}
+            (Ok(()), Some(path)) => {
+                tracing::warn!(layer = %diff_id, damaged = %path.display(), "repaired a damaged layer from its archive");
             }
-            tracing::warn!(layer = %diff_id, damaged = %path.display(), "repaired a damaged layer from its archive");
+            (Err(error), None) => {
+                tracing::warn!(layer = %diff_id, error = with_causes(&error), "cannot unpack a layer again, but its files are whole");
+                unsynced.insert(diff_id.clone(), Unsynced::OnlyCompared);
+            }
+            (Err(error), Some(_)) => return Err(error),
         }
-        self.sync_files()?;
-        self.mark(diff_id)?;
         Ok(LayerIntegrity::Verified)
+    }
+
+    fn unpack_again(&self, diff_id: &Digest) -> io::Result<()> {
+        let archive = File::open(self.archive(diff_id))?;
+        let new = self.create_staging_dir()?;
+        let unpacked = unpack::unpack(archive, &new, diff_id).map_err(io::Error::other);
+        // Ignore cleanup errors, so that the caller sees the original error.
+        unpacked
+            .and_then(|_| self.replace(&new, diff_id))
+            .inspect_err(|_| drop(skep_host_files::removal::remove_tree(&new)))
+    }
+
+    /// Returns the digest of a layer's archive, and a file that differs from it. A power cut may have lost the whole directory.
+    fn compare(&self, archive: File, diff_id: &Digest) -> io::Result<(Digest, Option<PathBuf>)> {
+        let dir = Some(self.path(diff_id)).filter(|dir| dir.is_dir());
+        unpack::compare(archive, &dir.unwrap_or_else(|| self.dir.join("incoming")))
     }
 
     /// Moves the directory `new` into the store as the layer's directory. If the layer already has
@@ -165,7 +198,7 @@ impl LayerStore {
     /// the next [`sync`](Self::sync).
     pub(crate) fn insert(&self, from: &Path, archive: &Path, blob: &LayerBlob, diff_id: &Digest) -> io::Result<()> {
         let mut unsynced = self.lock();
-        if unsynced.contains(diff_id) || self.is_marked(diff_id) && self.blob(diff_id).is_some() {
+        if unsynced.contains_key(diff_id) || self.is_marked(diff_id) && self.blob(diff_id).is_some() {
             // The layer is already stored, because another pull or build step produced it. Discard
             // the duplicate.
             fs::remove_file(archive)?;
@@ -184,20 +217,50 @@ impl LayerStore {
         }
         fs::rename(archive, self.archive(diff_id))?;
         disk::write_unsynced(&self.archive(diff_id).with_extension(DESCRIPTOR_EXTENSION), &serde_json::to_vec(blob)?)?;
-        unsynced.insert(diff_id.clone());
+        unsynced.insert(diff_id.clone(), Unsynced::Everything);
+        // This starts to write the archive, while other layers are still being unpacked.
+        let _ = posix_fadvise(File::open(self.archive(diff_id))?, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
         Ok(())
     }
 
-    /// Syncs all newly stored layers to disk and marks them as complete.
+    /// Syncs the archives of all new layers, so that these survive a power cut.
     pub(crate) fn sync(&self) -> io::Result<()> {
         let mut unsynced = self.lock();
-        if unsynced.is_empty() {
-            return Ok(());
+        let new = Vec::from_iter(unsynced.iter_mut().filter(|(_, state)| **state == Unsynced::Everything));
+        let Some((first, _)) = new.first() else { return Ok(()) };
+        new.iter().try_for_each(|(diff_id, _)| File::open(self.archive(diff_id))?.sync_all())?;
+        disk::sync_directory_of(&self.archive(first))?;
+        new.into_iter().for_each(|(_, state)| *state = Unsynced::Directory(Instant::now()));
+
+        let store = self.this.clone();
+        let sync_later = move || {
+            std::thread::sleep(SYNC_DELAY);
+            if let Some(Err(error)) = store.upgrade().map(|store| store.sync_directories()) {
+                tracing::warn!(
+                    error = with_causes(&error),
+                    "cannot sync new layers: the next start unpacks them again"
+                );
+            }
+        };
+        // Without the thread, the layers also stay unmarked.
+        drop(std::thread::Builder::new().name("sync-layers".into()).spawn(sync_later));
+        Ok(())
+    }
+
+    /// Syncs and marks the layers whose archives are durable. Other work on layers goes on meanwhile.
+    fn sync_directories(&self) -> io::Result<()> {
+        let mut due = self.lock().clone();
+        due.retain(|_, state| matches!(state, Unsynced::Directory(_)));
+        if !due.is_empty() {
+            self.sync_files()?;
         }
-        self.sync_files()?;
-        while let Some(diff_id) = unsynced.first().cloned() {
-            self.mark(&diff_id)?;
-            unsynced.remove(&diff_id);
+        let mut unsynced = self.lock();
+        for (diff_id, state) in due {
+            // The layer may have been deleted, and stored again.
+            if unsynced.get(&diff_id) == Some(&state) {
+                self.mark(&diff_id)?;
+                unsynced.remove(&diff_id);
+            }
         }
         Ok(())
     }
@@ -225,7 +288,7 @@ impl LayerStore {
         }
         // The descriptor is missing or outdated, for example because the daemon was killed after
         // replacing the archive. Create a new one, unless the archive is damaged.
-        unpack::compare(File::open(&path).ok()?, &self.path(diff_id)).ok().filter(|(digest, _)| digest == diff_id)?;
+        self.compare(File::open(&path).ok()?, diff_id).ok().filter(|(digest, _)| digest == diff_id)?;
         let blob = LayerBlob::from_file(&path).ok()?;
         disk::write_whole(&path.with_extension(DESCRIPTOR_EXTENSION), &serde_json::to_vec(&blob).ok()?).ok()?;
         Some((path, blob))
@@ -268,7 +331,7 @@ impl LayerStore {
     /// are logged.
     pub(crate) fn retain(&self, used: &BTreeSet<&Digest>) -> u64 {
         let mut unsynced = self.lock();
-        unsynced.retain(|diff_id| used.contains(diff_id));
+        unsynced.retain(|diff_id, _| used.contains(diff_id));
         let names: BTreeSet<&str> = used.iter().map(|diff_id| short_name(diff_id)).collect();
         // Clean `blobs` first, because it holds the marker files that declare layers complete. A
         // crash then cannot leave a partly deleted layer marked as complete.

@@ -201,7 +201,7 @@ pub struct HistoryEntry {
 #[derive(Debug, skep_thread_safe::ThreadSafe)]
 pub struct ImageStore {
     dir: PathBuf,
-    layers: LayerStore,
+    layers: std::sync::Arc<LayerStore>,
     images: Mutex<BTreeMap<Digest, Image>>,
     /// The images that must not be pruned. Lock order: `leases` first, then `images`.
     leases: Mutex<BTreeMap<Digest, Weak<()>>>,

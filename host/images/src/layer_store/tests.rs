@@ -2,10 +2,11 @@ use super::*;
 use crate::layer;
 
 /// Creates a store with one layer that contains the files `a` and `b/c`.
-fn store_with_layer(top: &Path) -> (LayerStore, Digest) {
+fn store_with_layer(top: &Path) -> (Arc<LayerStore>, Digest) {
     let store = LayerStore::open(top);
     let digest = insert_test_layer(&store, "text");
     store.sync().unwrap();
+    store.sync_directories().unwrap();
     (store, digest)
 }
 
@@ -79,15 +80,23 @@ fn damaged_layer_with_damaged_archive_is_missing_until_stored_again() {
 }
 
 #[test]
-fn undamaged_layer_without_marker_is_kept() {
+fn layer_without_marker_returns_from_its_archive_alone() {
+    use std::os::unix::fs::PermissionsExt as _;
     let top = tempfile::tempdir().unwrap();
     let (store, digest) = store_with_layer(top.path());
-    fs::remove_file(store.archive(&digest).with_extension(MARKER_EXTENSION)).unwrap();
-    let inode = |path: PathBuf| std::os::unix::fs::MetadataExt::ino(&fs::metadata(path).unwrap());
-    let before = inode(store.path(&digest));
-    let store = LayerStore::open(top.path());
-    assert!(store.has(&digest));
-    assert_eq!(inode(store.path(&digest)), before);
+    let (file, archive) = (store.path(&digest).join("a"), store.archive(&digest));
+    let permissions = fs::metadata(&file).unwrap().permissions();
+    let losses: [&dyn Fn(); 2] = [&|| fs::set_permissions(&file, fs::Permissions::from_mode(0o400)).unwrap(), &|| {
+        fs::remove_dir_all(store.path(&digest)).unwrap();
+        fs::remove_file(archive.with_extension("json")).unwrap();
+    }];
+    for lose in losses {
+        fs::remove_file(archive.with_extension(MARKER_EXTENSION)).unwrap();
+        lose();
+        assert!(LayerStore::open(top.path()).has(&digest));
+        assert_eq!(fs::read_to_string(&file).unwrap(), "text");
+        assert_eq!(fs::metadata(&file).unwrap().permissions(), permissions);
+    }
     // A layer without an archive cannot be verified. It has to be pulled again.
     fs::remove_file(store.archive(&digest).with_extension(MARKER_EXTENSION)).unwrap();
     fs::remove_file(store.archive(&digest)).unwrap();
