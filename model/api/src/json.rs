@@ -9,6 +9,23 @@ use serde::de::{DeserializeOwned, Deserializer, Error as _, IntoDeserializer, Ma
 use serde::{Deserialize as _, forward_to_deserialize_any};
 use serde_json::{Error, Map, Value};
 
+/// The most values in the body of a request. A value can need 350 bytes of memory for two bytes of text.
+pub const VALUES_MAX: usize = 500_000;
+
+/// Returns whether a text has more than [`VALUES_MAX`] values, without parsing it.
+#[must_use]
+pub fn has_too_many_values(text: &[u8]) -> bool {
+    let (mut is_in_string, mut is_escaped) = (false, false);
+    // A value follows each of these characters, unless its list or map is empty.
+    let precedes_value = |byte: &&u8| {
+        let is_plain = !std::mem::take(&mut is_escaped);
+        is_escaped = is_plain && **byte == b'\\';
+        is_in_string ^= is_plain && **byte == b'"';
+        !is_in_string && matches!(byte, b',' | b'[' | b'{')
+    };
+    text.len() > VALUES_MAX && text.iter().filter(precedes_value).nth(VALUES_MAX).is_some()
+}
+
 /// The reason why JSON cannot be deserialized.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {

@@ -14,7 +14,8 @@ use skep_model::suggestion::suggest;
 use skep_model::units::{ByteSize, Nanos};
 
 use crate::environment::{ComposeEnvironment, Dialect, has_sealed_value};
-use crate::interpolation::{VariableLookup, expand, expand_in_stack};
+use crate::interpolation::{Growth, VariableLookup, expand, expand_in_stack};
+use crate::limits::VALUES_MAX;
 use crate::values::{duration, size};
 
 /// Keys of the `deploy` section that are easily put directly into a service by mistake.
@@ -87,6 +88,9 @@ impl YamlNode {
                 Ok(documents) => break documents,
                 Err(error) => error,
             };
+            if has_too_many_values(&error) {
+                anyhow::bail!("cannot read {file}: it has more than {VALUES_MAX} values, including those of aliases");
+            }
             // YAML requires a space before a comment, but Compose does not.
             match error.location().and_then(|at| attached_comment(&text, at.line(), at.column())) {
                 Some(index) => text.insert(index, ' '),
@@ -106,6 +110,15 @@ impl YamlNode {
     /// Returns the variables for the file that contains the value.
     pub(crate) fn environment(&self) -> &ComposeEnvironment {
         &self.position.file.environment
+    }
+
+    /// Returns the number of values, including this one.
+    pub(crate) fn count(&self) -> usize {
+        1 + match &self.kind {
+            YamlValue::Scalar(_) => 0,
+            YamlValue::List(list) => list.iter().map(Self::count).sum(),
+            YamlValue::Map(map) => map.values().map(Self::count).sum(),
+        }
     }
 
     fn set_file(&mut self, file: &Rc<SourceFile>) {
@@ -163,7 +176,17 @@ fn parser_options() -> serde_saphyr::Options {
         legacy_octal_numbers: true,
         strict_booleans: true,
         // Large files use a few anchors in every service. The limits on the total size still apply.
-        budget: serde_saphyr::budget! { enforce_alias_anchor_ratio: false },
+        budget: serde_saphyr::budget! { enforce_alias_anchor_ratio: false, max_nodes: VALUES_MAX },
+    }
+}
+
+fn has_too_many_values(error: &serde_saphyr::Error) -> bool {
+    match error.without_snippet() {
+        serde_saphyr::Error::AliasError { error, .. } => has_too_many_values(error),
+        serde_saphyr::Error::Budget { breach, .. } => {
+            matches!(breach, serde_saphyr::budget::BudgetBreach::Nodes { .. })
+        }
+        _ => false,
     }
 }
 
@@ -510,6 +533,7 @@ pub(crate) struct InterpolationNotes {
     /// The variables that are used, but not set.
     pub(crate) unset: Vec<String>,
     pub(crate) warnings: Vec<String>,
+    growth: Growth,
 }
 
 /// Replaces all variables in the values below `node`. Unset variables become empty strings.
@@ -537,7 +561,9 @@ pub(crate) fn interpolate(
         Dialect::Compose => expand(&written, lookup, &mut notes.unset),
         Dialect::Stack => expand_in_stack(&written, lookup, &mut notes.unset),
     };
-    let text = expanded.map_err(|error| node.error_here(path, error.into_message()))?;
+    let text = expanded
+        .and_then(|text| notes.growth.add(&written, text))
+        .map_err(|error| node.error_here(path, error.into_message()))?;
     if environment.dialect == Dialect::Stack
         && !expand(&written, &|name| environment.get(name), &mut Vec::new()).is_ok_and(|meant| meant == text)
     {

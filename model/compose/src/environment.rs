@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use skep_model::project::UsedValues;
 
 use crate::host::FileReader;
-use crate::interpolation::{InterpolationError, VariableLookup, expand};
+use crate::interpolation::{Growth, InterpolationError, VariableLookup, expand};
 
 /// The variable with the hash of the commit that is deployed.
 pub const COMMIT_VARIABLE: &str = "SKEP_COMMIT";
@@ -194,6 +194,8 @@ pub(crate) fn read_raw_file(files: &dyn FileReader, path: &Path) -> anyhow::Resu
 /// within single quotes. Errors and warnings never quote the file, which usually has passwords.
 fn parse(text: &str, lookup: VariableLookup<'_>, warnings: &mut Vec<String>) -> Result<Vec<EnvFileEntry>, String> {
     let mut variables: Vec<EnvFileEntry> = Vec::new();
+    let mut latest: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut growth = Growth::default();
     // Some editors begin a file with a byte-order mark.
     let mut rest = text.trim_start_matches('\u{feff}').trim_start();
     while !rest.is_empty() {
@@ -210,21 +212,19 @@ fn parse(text: &str, lookup: VariableLookup<'_>, warnings: &mut Vec<String>) -> 
             return Err(format!("line {}: expected NAME=VALUE", number()));
         }
         if name_len == line.len() {
+            latest.insert(name, variables.len());
             variables.push((name.to_owned(), None));
             rest = rest[line.len()..].trim_start();
             continue;
         }
         let (value, after) = value(&rest[name_len + 1..])
             .ok_or_else(|| format!("line {}: the value of {name} has no closing quote", number()))?;
-        let earlier = |name: &str| {
-            let earlier = variables.iter().rev().find(|(known, _)| known == name);
-            lookup(name).or_else(|| earlier?.1.clone())
-        };
+        let earlier = |name: &str| lookup(name).or_else(|| variables[*latest.get(name)?].1.clone());
         let mut unset = Vec::new();
         let value = match value {
             EnvFileValue::Literal(text) => text,
-            EnvFileValue::WithVariables(text) => expand(&text, &earlier, &mut unset).map_err(|error| match error {
-                InterpolationError::Required(reason) => format!("line {}: {reason}", number()),
+            EnvFileValue::WithVariables(text) => expand(&text, &earlier, &mut unset).and_then(|expanded| growth.add(&text, expanded)).map_err(|error| match error {
+                InterpolationError::Required(reason) | InterpolationError::Limit(reason) => format!("line {}: {reason}", number()),
                 InterpolationError::Syntax(_) => format!(
                     "line {}: the value of {name} has an invalid ${{…}}: correct it, or put the value in single quotes",
                     number()
@@ -238,6 +238,7 @@ fn parse(text: &str, lookup: VariableLookup<'_>, warnings: &mut Vec<String>) -> 
                 number()
             ));
         }
+        latest.insert(name, variables.len());
         variables.push((name.to_owned(), Some(value)));
         rest = after.trim_start();
     }

@@ -15,6 +15,7 @@ use crate::document::{InterpolationNotes, YamlField, YamlNode, YamlValue, clean,
 use crate::environment::{ComposeEnvironment, Dialect, EnvFile};
 use crate::extensions;
 use crate::host::{ComposeHost, FileReader};
+use crate::limits::{INCLUDES_MAX, VALUES_MAX};
 use crate::merge::{merge, remove_inherited, settle};
 use crate::variant::Variant;
 
@@ -236,6 +237,8 @@ impl ComposeSources {
             texts: BTreeMap::new(),
             including: Vec::new(),
             included_env_files: Vec::new(),
+            values: 0,
+            includes: 0,
         }
     }
 
@@ -292,13 +295,28 @@ struct ComposeReader<'a> {
     including: Vec<PathBuf>,
     /// The env files that the entries of `include` name.
     included_env_files: Vec<PathBuf>,
+    /// The numbers of values and of entries of `include` so far.
+    values: usize,
+    includes: usize,
 }
 
 impl ComposeReader<'_> {
+    /// Counts the values that `node` adds to the project.
+    fn count(&mut self, node: &YamlNode) -> anyhow::Result<()> {
+        self.values += node.count();
+        anyhow::ensure!(
+            self.values <= VALUES_MAX,
+            "{}: the project has more than {VALUES_MAX} values, including those of include and extends",
+            node.file()
+        );
+        Ok(())
+    }
+
     fn read_all(&mut self, paths: &[PathBuf], dir: &Path) -> anyhow::Result<YamlNode> {
         let mut merged: Option<YamlNode> = None;
         for path in paths {
             for file in self.parse(path, dir)? {
+                self.count(&file)?;
                 let mut file = self.include(file, path)?;
                 let written = workloads_of(&file);
                 for section in WORKLOAD_SECTIONS {
@@ -380,6 +398,7 @@ impl ComposeReader<'_> {
             return Err(field.error_here(format_args!("service {base:?} extends itself")));
         }
         let mut base = self.extended(found, &base, chain)?;
+        self.count(&base)?;
         remove_inherited(&mut service, &base);
         settle(&["services", name], &mut base);
         if let Some(build) = base.map_mut().and_then(|map| map.get_mut("build")).filter(|build| build.map().is_some()) {
@@ -394,6 +413,12 @@ impl ComposeReader<'_> {
         let Some(list) = file.map_mut().and_then(|map| map.remove("include")) else { return Ok(file) };
         self.including.push(path.to_owned());
         for field in (YamlField { path: "include".to_owned(), node: &list }).items()? {
+            self.includes += 1;
+            if self.includes > INCLUDES_MAX {
+                return Err(
+                    field.error_here(format_args!("the project follows more than {INCLUDES_MAX} entries of include"))
+                );
+            }
             let mut included = self.included(&field)?;
             included.map_mut().and_then(|map| map.remove("name"));
             file = merge(&[], included, file);

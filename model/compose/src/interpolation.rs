@@ -1,5 +1,7 @@
 //! Interpolation of variables in Compose files: `$NAME`, `${NAME:-default}` and so on.
 
+use crate::limits::{NESTING_MAX, TOTAL_GROWTH_MAX, VALUE_GROWTH_MAX};
+
 /// Returns the value of a variable, if it is set.
 pub(crate) type VariableLookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
@@ -10,11 +12,39 @@ pub(crate) enum InterpolationError {
     Syntax(String),
     /// A variable in `${NAME:?reason}` is not set.
     Required(String),
+    Limit(String),
+}
+
+/// Counts the bytes that variables have added to some values.
+#[derive(Debug, Default)]
+pub(crate) struct Growth(usize);
+
+impl Growth {
+    pub(crate) fn add(&mut self, written: &str, expanded: String) -> Result<String, InterpolationError> {
+        self.0 += expanded.len().saturating_sub(written.len());
+        if self.0 > TOTAL_GROWTH_MAX {
+            return Err(InterpolationError::Limit(format!(
+                "variables add more than {} MiB in total",
+                TOTAL_GROWTH_MAX >> 20
+            )));
+        }
+        Ok(expanded)
+    }
+}
+
+fn check_len(written: &str, expanded: &str) -> Result<(), InterpolationError> {
+    if expanded.len() > written.len() + VALUE_GROWTH_MAX {
+        return Err(InterpolationError::Limit(format!(
+            "variables add more than {} MiB to this value",
+            VALUE_GROWTH_MAX >> 20
+        )));
+    }
+    Ok(())
 }
 
 impl InterpolationError {
     pub(crate) fn into_message(self) -> String {
-        let (Self::Syntax(message) | Self::Required(message)) = self;
+        let (Self::Syntax(message) | Self::Required(message) | Self::Limit(message)) = self;
         message
     }
 }
@@ -33,7 +63,7 @@ pub(crate) fn expand(
             expanded.push('$');
             rest = after;
         } else if let Some(after) = after.strip_prefix('{') {
-            let end = closing_brace(after)
+            let end = closing_brace(after)?
                 .ok_or_else(|| InterpolationError::Syntax(format!("\"${{{after}\" has no closing brace")))?;
             expanded.push_str(&substitute(&after[..end], lookup, unset)?);
             rest = &after[end + 1..];
@@ -43,6 +73,7 @@ pub(crate) fn expand(
             expanded += &if len == 0 { "$".to_owned() } else { value_or_empty(&after[..len], lookup, unset) };
             rest = &after[len..];
         }
+        check_len(text, &expanded)?;
     }
     expanded.push_str(rest);
     Ok(expanded)
@@ -80,6 +111,7 @@ pub(crate) fn expand_in_stack(
         };
         error = substitute_in_stack(expression, lookup, unset).map(|value| expanded.push_str(&value)).err();
         rest = tail;
+        check_len(text, &expanded)?;
     }
     error.map_or(Ok(expanded + rest), Err)
 }
@@ -127,22 +159,29 @@ fn name_len(text: &str) -> usize {
 
 /// Returns the index of the closing brace for a brace that was opened before `text`.
 /// Like Compose, this skips the character after a `{`, and falls back to the last `}` of the line.
-fn closing_brace(text: &str) -> Option<usize> {
-    let line = text.lines().next()?;
+fn closing_brace(text: &str) -> Result<Option<usize>, InterpolationError> {
     let mut depth = 1;
-    let mut chars = line.char_indices();
+    let mut last = None;
+    let mut chars = text.char_indices().take_while(|&(_, c)| c != '\n').inspect(|&(index, c)| {
+        last = if c == '}' { Some(index) } else { last };
+    });
     while let Some((index, c)) = chars.next() {
         match c {
+            '{' if depth == NESTING_MAX => {
+                return Err(InterpolationError::Limit(format!(
+                    "a variable has more than {NESTING_MAX} levels of braces"
+                )));
+            }
             '{' => {
                 depth += 1;
                 chars.next();
             }
-            '}' if depth == 1 => return Some(index),
+            '}' if depth == 1 => return Ok(Some(index)),
             '}' => depth -= 1,
             _ => {}
         }
     }
-    line.rfind('}')
+    Ok(last)
 }
 
 fn value_or_empty(name: &str, lookup: VariableLookup<'_>, unset: &mut Vec<String>) -> String {

@@ -15,6 +15,7 @@ mod extensions;
 pub mod files;
 pub mod host;
 mod interpolation;
+mod limits;
 mod merge;
 pub mod references;
 pub mod value_files;

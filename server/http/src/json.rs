@@ -8,7 +8,7 @@ use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
-use skep_api_types::json::{ReadError, read};
+use skep_api_types::json::{ReadError, VALUES_MAX, has_too_many_values, read};
 use skep_model::ServiceSpec;
 use skep_model::container::SeccompOptions;
 use skep_model::expansion::TemplateContext;
@@ -61,6 +61,9 @@ pub fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
         return Err(ApiError::bad_request(
             "the request contains a NUL character, which is not allowed in names, paths and arguments",
         ));
+    }
+    if has_too_many_values(body) {
+        return Err(ApiError::bad_request(format!("the request has more than {VALUES_MAX} JSON values")));
     }
     read(if body.is_empty() { b"{}" } else { body }).map_err(|error| match error {
         ReadError::Syntax(error) => ApiError::bad_request(format!("invalid JSON in the request's body: {error}")),
@@ -204,6 +207,14 @@ mod tests {
         for body in ["1", "[]", r#"{"TaskTemplate":1}"#, r#"{"Networks":[],"TaskTemplate":1}"#] {
             assert!(parse_service(body.as_bytes()).is_err(), "{body}");
         }
+    }
+
+    #[test]
+    fn number_of_values_is_limited_but_text_is_not_counted() {
+        let list = format!("[{}0]", "0,".repeat(VALUES_MAX));
+        let error = parse::<IgnoredAny>(list.as_bytes()).unwrap_err();
+        assert!(format!("{error:?}").contains("more than 500000 JSON values"), "{error:?}");
+        parse::<IgnoredAny>(format!(r#"["\\", "\"{list}"]"#).as_bytes()).unwrap();
     }
 
     #[test]
