@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::sync::Mutex;
 
@@ -15,23 +16,34 @@ const FILE_LEN_MAX: u64 = 8 << 20;
 pub struct AuditFile {
     path: PathBuf,
     len_max: u64,
-    writing: Mutex<()>,
+    /// The open file, and its inode.
+    writing: Mutex<Option<(File, u64)>>,
 }
 
 impl AuditFile {
     #[must_use]
     pub const fn new(path: PathBuf) -> Self {
-        Self { path, len_max: FILE_LEN_MAX, writing: Mutex::new(()) }
+        Self { path, len_max: FILE_LEN_MAX, writing: Mutex::new(None) }
     }
 
     /// Appends an entry. Does not wait for the disk.
     pub fn add(&self, entry: &AuditEntry) -> io::Result<()> {
         // The line break comes first, because a full disk may have cut off the last entry.
         let line = format!("\n{}", serde_json::to_string(entry)?);
-        let _guard = self.writing.lock().expect("no thread panics while holding the lock");
-        let mut file = File::options().append(true).create(true).open(&self.path)?;
+        let mut writing = self.writing.lock().expect("no thread panics while holding the lock");
+        // A user may have renamed or deleted the file.
+        let at_path = fs::metadata(&self.path).ok();
+        let (mut file, inode) = match writing.take() {
+            Some((file, inode)) if at_path.as_ref().is_some_and(|found| found.ino() == inode) => (file, inode),
+            _ => {
+                let file = File::options().append(true).create(true).open(&self.path)?;
+                let inode = file.metadata()?.ino();
+                (file, inode)
+            }
+        };
         file.write_all(line.as_bytes())?;
-        if file.metadata()?.len() >= self.len_max {
+        *writing = Some((file, inode));
+        if at_path.map_or(0, |found| found.len()) + line.len() as u64 >= self.len_max {
             fs::rename(&self.path, self.path.with_added_extension("1"))?;
         }
         Ok(())
@@ -62,5 +74,10 @@ mod tests {
         let kept: Vec<u16> = log.latest(1000, |_| true).iter().map(|entry| entry.status).collect();
         assert!((9..30).contains(&kept.len()) && kept.iter().copied().eq((1..=100).rev().take(kept.len())), "{kept:?}");
         assert_eq!(log.latest(1, |entry| entry.status % 2 == 1)[0].status, 99);
+
+        log.add(&AuditEntry::default()).unwrap();
+        let _ = fs::remove_file(&log.path);
+        log.add(&AuditEntry { status: 200, ..AuditEntry::default() }).unwrap();
+        assert_eq!(log.latest(1, |_| true)[0].status, 200, "the entry has gone into the deleted file");
     }
 }
