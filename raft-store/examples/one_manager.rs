@@ -10,7 +10,7 @@ use bytes::Bytes;
 use skep_model::node::RaftMember;
 use skep_model::owner::Author;
 use skep_model::{Owner, Secret, SecretId, SecretSpec, Timestamp};
-use skep_raft_store::{DataKey, PeerError, Peers, ProposeError, RpcKind, Store, StoreConfig, Transaction};
+use skep_raft_store::{DataKey, Frames, PeerError, Peers, ProposeError, RpcKind, Store, StoreConfig, Transaction};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -60,6 +60,10 @@ struct NoPeers;
 #[async_trait::async_trait]
 impl Peers for NoPeers {
     async fn call(&self, to: &RaftMember, _: RpcKind, _: Vec<u8>, _: Duration) -> Result<Vec<u8>, PeerError> {
+        Err(PeerError { addr: to.addr.clone(), reason: "there is no network".into() })
+    }
+
+    async fn replicate(&self, to: &RaftMember, _: Frames, _: Duration) -> Result<Frames, PeerError> {
         Err(PeerError { addr: to.addr.clone(), reason: "there is no network".into() })
     }
 

@@ -1,12 +1,14 @@
 //! Counters for disk activity.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 /// Counters for the log entries that a store has appended and the disk syncs that it has done.
 #[derive(Debug, Default)]
 pub(crate) struct Activity {
     entries: AtomicU64,
     flushes: AtomicU64,
+    sync_micros: AtomicU64,
 }
 
 /// The disk activity of a store since it was opened.
@@ -23,8 +25,16 @@ impl Activity {
         self.entries.fetch_add(count, Ordering::Relaxed);
     }
 
-    pub(crate) fn count_flush(&self) {
+    /// Only the log's writer calls this.
+    pub(crate) fn count_flush(&self, time: Duration) {
         self.flushes.fetch_add(1, Ordering::Relaxed);
+        let time = time.max(self.sync_time() * 3 / 4);
+        self.sync_micros.store(u64::try_from(time.as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
+    }
+
+    /// Returns the time that the next sync may take. It rises with one slow sync, and falls with several quick ones.
+    pub(crate) fn sync_time(&self) -> Duration {
+        Duration::from_micros(self.sync_micros.load(Ordering::Relaxed))
     }
 
     pub(crate) fn counts(&self) -> ActivityCounts {

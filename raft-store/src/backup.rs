@@ -11,11 +11,10 @@ use std::{fs, io};
 use bytes::Bytes;
 use skep_model::encoding;
 
-use crate::blocking;
-use crate::disk::Disk;
 use crate::machine::{Raft, StateMachine, encode_parts};
 use crate::raft_types::{SnapshotMeta, SnapshotParts};
 use crate::seal::{DataKey, RecordCipher};
+use crate::threads::blocking;
 
 /// The table name passed to [`RecordCipher`] when it encrypts the backup. Decryption needs the same
 /// name, so a record from the database cannot be passed off as part of the backup.
@@ -35,15 +34,16 @@ impl Backup {
     }
 
     /// Writes the current cluster state to the backup file. Does nothing if Raft has stopped.
-    pub(crate) async fn write(&self, raft: &Raft, disk: &dyn Disk) -> io::Result<()> {
+    pub(crate) async fn write(&self, raft: &Raft) -> io::Result<()> {
         let state = raft.with_state_machine(|machine: &mut StateMachine| {
-            let state = (machine.snapshot_meta(), machine.tables());
+            let state = (machine.snapshot_meta(), machine.tables(), machine.log());
             Box::pin(async { state })
         });
-        let Ok((meta, tables)) = state.await else { return Ok(()) };
+        let Ok((meta, tables, log)) = state.await else { return Ok(()) };
         // Raft may apply entries before they are on this manager's disk. Sync them first, because a
         // database that is older than its backup counts as damaged.
-        disk.sync().await?;
+        log.sync().await?;
+        drop(log);
         let backup = self.clone();
         blocking(move || backup.save(&meta, &encode_parts(&tables))).await
     }

@@ -17,12 +17,12 @@ use std::fs::File;
 use std::io;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::reserve;
+use crate::segment_files::{self, Segment, SegmentFiles, Syncing};
 use crate::watermark::Watermark;
-use crate::{blocking, reserve};
 
 /// Maximum length in bytes of one record in sled. Longer records are split into parts. This keeps
 /// sled's pages small, as each holds up to about 20 records.
@@ -38,13 +38,11 @@ const CACHE_LEN: u64 = 8 << 20;
 
 /// A range of keys.
 pub type KeyRange = (Bound<Vec<u8>>, Bound<Vec<u8>>);
-/// The future of [`Disk::sync`].
-pub type Syncing = Pin<Box<dyn Future<Output = io::Result<()>> + Send>>;
 
-/// Persistent storage for tables of key-value records. The daemon implements it with sled, and
-/// simulation tests provide their own implementation.
+/// Persistent storage for tables of key-value records, and for the segments of the log. The daemon implements it with
+/// sled and plain files, and simulation tests provide their own implementation.
 ///
-/// A change is durable after the next [`sync`](Self::sync). If the power fails before that, the
+/// A change of a table is durable after the next [`sync`](Self::sync). If the power fails before that, the
 /// disk keeps all changes up to some point in time and none after it.
 pub trait Disk: Send + Sync + 'static {
     /// Opens a table. Creates it if it does not exist.
@@ -54,8 +52,35 @@ pub trait Disk: Send + Sync + 'static {
     /// Fails if the database cannot be read, or the new table cannot be written.
     fn table(&self, name: &str) -> io::Result<Arc<dyn Table>>;
 
-    /// Completes once all previous changes are durable.
+    /// Completes once all previous changes of tables are durable.
     fn sync(&self) -> Syncing;
+
+    /// Returns the length of a new segment in bytes.
+    fn segment_len(&self) -> u64;
+
+    /// Returns the numbers of all segments, in ascending order.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the disk cannot be read.
+    fn segments(&self) -> io::Result<Vec<u64>>;
+
+    /// Creates a segment, or overwrites an unused one. It is durable, and filled with zeros as far as the disk has room.
+    fn create_segment(&self, number: u64) -> Syncing;
+
+    /// Opens a segment.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the segment does not exist, or the disk is read-only or broken.
+    fn segment(&self, number: u64) -> io::Result<Box<dyn Segment>>;
+
+    /// Deletes a segment, if it exists. A power cut may restore it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the disk is read-only or broken.
+    fn remove_segment(&self, number: u64) -> io::Result<()>;
 
     /// Waits after a snapshot was encoded. In a simulation, that work takes no time by itself, so nothing could overtake it.
     fn after_encoding(&self) -> Syncing {
@@ -134,11 +159,12 @@ pub trait Table: Send + Sync {
     fn last_key(&self) -> io::Result<Option<Vec<u8>>>;
 }
 
-/// The real [`Disk`]: a sled database for the records, and a separate file with the minimum length
+/// The real [`Disk`]: a sled database for the tables, a file for each segment, and one with the minimum length
 /// of the log (the watermark), which is used to detect lost log entries.
 pub(crate) struct SledDisk {
     dir: PathBuf,
     watermark: Watermark,
+    segments: SegmentFiles,
     syncer: Syncer,
 }
 
@@ -162,12 +188,17 @@ struct SyncProgress {
 }
 
 impl SledDisk {
-    /// Opens or creates two things in `directory`: the database, and the file that stores the
-    /// minimum length of the log (the watermark).
+    /// Opens or creates the database and the watermark in `directory`.
     pub(crate) fn open(directory: &Path) -> io::Result<Self> {
         let syncer = reserve::with_room(&directory.join("reserve"), || Syncer::open(&directory.join("db")))?;
         reserve::extend(&syncer.file);
-        Ok(Self { dir: directory.to_owned(), watermark: Watermark::open(&directory.join("watermark"))?, syncer })
+        Ok(Self {
+            dir: directory.to_owned(),
+            watermark: Watermark::open(&directory.join("watermark"))?,
+            // Inside the database's directory, so that a recovery renames both in one step.
+            segments: SegmentFiles::open(directory.join("db/log"))?,
+            syncer,
+        })
     }
 }
 
@@ -207,7 +238,28 @@ impl Disk for SledDisk {
 
     fn sync(&self) -> Syncing {
         let syncer = self.syncer.clone();
-        Box::pin(blocking(move || syncer.sync()))
+        Box::pin(async move { syncer.sync() })
+    }
+
+    fn segment_len(&self) -> u64 {
+        segment_files::LEN
+    }
+
+    fn segments(&self) -> io::Result<Vec<u64>> {
+        self.segments.numbers()
+    }
+
+    fn create_segment(&self, number: u64) -> Syncing {
+        let segments = self.segments.clone();
+        Box::pin(async move { segments.create(number) })
+    }
+
+    fn segment(&self, number: u64) -> io::Result<Box<dyn Segment>> {
+        self.segments.get(number)
+    }
+
+    fn remove_segment(&self, number: u64) -> io::Result<()> {
+        self.segments.remove(number)
     }
 
     fn watermark(&self) -> io::Result<u64> {
@@ -244,7 +296,11 @@ impl Syncer {
         }
         // Sled reports a locked database only as text in an error, so the lock is checked here.
         match File::open(dir.join("db")) {
-            Ok(file) => file.try_lock()?,
+            Ok(file) => {
+                file.try_lock()?;
+                // Sled may overwrite old pages once it has read their successors, which a killed process has not synced.
+                file.sync_data()?;
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }

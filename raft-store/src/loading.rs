@@ -9,12 +9,12 @@ use openraft::storage::RaftLogStorage as _;
 use skep_model::with_causes;
 
 use crate::backup::Backup;
-use crate::blocking;
 use crate::config::{OpenError, StoreConfig};
 use crate::disk::{Disk, SledDisk, rename_damaged_database};
 use crate::log::{LogStore, OnCorruption};
 use crate::machine::{PublishedState, StateMachine};
 use crate::raft_types::Vote;
+use crate::threads::{blocking, with_syncs};
 
 /// Maximum time to wait for the database to be closed if it is still open, in this process or in
 /// another one.
@@ -48,15 +48,15 @@ impl LoadedStore {
         damage: OnCorruption,
     ) -> Result<Self, OpenError> {
         let key = config.key.clone();
-        let load = move || {
+        let load = async move {
             let published = Arc::new(PublishedState::new());
-            let log = LogStore::open(disk.clone(), &key, damage)?;
+            let log = LogStore::open(disk.clone(), &key, damage).await?;
             let machine = StateMachine::load(log.clone(), published.clone())?;
             let data_loss = log.is_truncated.then_some(DataLoss::EndOfLog);
-            let last_index = log.last_index()?.max(machine.snapshot_meta().last_log_id.map(|id| id.index));
+            let last_index = log.last_index().max(machine.snapshot_meta().last_log_id.map(|id| id.index));
             Ok(Self { disk, log, machine, published, data_loss, last_index })
         };
-        blocking(load).await.map_err(|cause| unusable(&config.dir, cause))
+        with_syncs(load).await.map_err(|cause| unusable(&config.dir, cause))
     }
 }
 

@@ -14,9 +14,9 @@ use skep_model::encoding::{self, ListEncoder};
 use skep_tables::{Commit, Tables, Transaction, TransactionError};
 use tokio::sync::{broadcast, watch};
 
-use crate::blocking;
 use crate::log::LogStore;
 use crate::raft_types::{LogId, Proposal, RaftId, Snapshot, SnapshotMeta, SnapshotParts, StoredMembership, TypeConfig};
+use crate::threads::blocking;
 
 /// Number of commits that are buffered for slow watchers. If a watcher falls further behind, it is
 /// notified that it missed some.
@@ -127,6 +127,7 @@ impl StateMachine {
         let parts = encode_parts(&self.tables);
         self.disk.save_snapshot(&meta, &parts).await?;
         self.disk.clone().purge(last).await?;
+        self.disk.sync().await?;
         self.published.publish(self.tables.clone(), None);
         Ok(())
     }

@@ -18,6 +18,7 @@ use skep_model::node::RaftMember;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
 
+use crate::activity::Activity;
 use crate::machine::Raft;
 use crate::peers::{Peers, RpcKind};
 use crate::raft_types::{TypeConfig, Vote};
@@ -44,10 +45,10 @@ impl SharedTimers {
 pub(crate) struct Pacemaker(JoinHandle<()>);
 
 impl Pacemaker {
-    pub(crate) fn start(raft: Raft, peers: Arc<dyn Peers>, timers: SharedTimers) -> Self {
+    pub(crate) fn start(raft: Raft, peers: Arc<dyn Peers>, timers: SharedTimers, activity: Arc<Activity>) -> Self {
         Self(tokio::spawn(async move {
             tokio::select! {
-                _ = send_heartbeats_or_elect(&raft, &timers) => {}
+                _ = send_heartbeats_or_elect(&raft, &timers, &activity) => {}
                 () = measure_round_trips(&raft, &*peers, &timers) => {}
             }
         }))
@@ -64,10 +65,13 @@ impl Drop for Pacemaker {
     }
 }
 
-async fn send_heartbeats_or_elect(raft: &Raft, timers: &SharedTimers) -> Result<(), Fatal<TypeConfig>> {
+async fn send_heartbeats_or_elect(
+    raft: &Raft,
+    timers: &SharedTimers,
+    activity: &Activity,
+) -> Result<(), Fatal<TypeConfig>> {
     let heartbeat = timers.lock().heartbeat();
-    let mut last_vote = None;
-    let mut voted_at = Instant::now();
+    let mut tried_at = Instant::now();
     let mut jitter = rand::random();
     loop {
         // This waits while Raft writes a vote, so a slow disk does not cause one election after
@@ -75,18 +79,21 @@ async fn send_heartbeats_or_elect(raft: &Raft, timers: &SharedTimers) -> Result<
         let (vote, is_leader) =
             raft.with_raft_state(|state| (*state.vote_ref(), state.server_state.is_leader())).await?;
         let now = Instant::now();
-        if last_vote.replace(vote) != Some(vote) {
-            voted_at = now;
-            jitter = rand::random();
-        }
-        let due = timers.lock().election_due(now, voted_at, jitter);
+        let due = {
+            let mut timers = timers.lock();
+            timers.set_sync_time(activity.sync_time());
+            if timers.record_vote(vote, now) {
+                jitter = rand::random();
+            }
+            timers.election_due(now, tried_at, jitter)
+        };
         let mut next = now + heartbeat;
         if is_leader {
             raft.trigger().heartbeat().await?;
         } else if now < due {
             next = next.min(due);
         } else {
-            voted_at = now;
+            tried_at = now;
             jitter = rand::random();
             end_lease(raft, vote).await?;
             raft.trigger().elect(true).await?;

@@ -5,9 +5,13 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::stream::BoxStream;
 use skep_model::node::RaftMember;
 
 use crate::raft_types::RaftId;
+
+/// The messages of one direction of a stream between two managers.
+pub type Frames<T = Vec<u8>> = BoxStream<'static, T>;
 
 /// The type of a Raft message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +57,14 @@ pub trait Peers: Send + Sync + 'static {
         body: Vec<u8>,
         timeout: Duration,
     ) -> Result<Vec<u8>, PeerError>;
+
+    /// Opens a stream of log entries to a manager, which passes it to [`Store::handle_stream`](crate::Store::handle_stream).
+    /// Returns the replies, in the order of the requests. They end if the connection breaks, or a request is refused.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the manager cannot be reached within `timeout`.
+    async fn replicate(&self, to: &RaftMember, requests: Frames, timeout: Duration) -> Result<Frames, PeerError>;
 
     /// Sends a snapshot to a manager and returns its reply.
     ///

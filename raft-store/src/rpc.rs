@@ -2,15 +2,19 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt as _};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError};
 use openraft::network::v2::RaftNetworkV2;
-use openraft::network::{Backoff, RPCOption, RaftNetworkFactory};
+use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendError, AppendResult, ConflictHint, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
 use openraft::{BasicNode, OptionalSend};
 use serde::de::DeserializeOwned;
@@ -18,12 +22,10 @@ use serde::{Deserialize, Serialize};
 use skep_model::encoding;
 use skep_model::node::RaftMember;
 
-use crate::peers::{PeerError, Peers, RpcKind};
-use crate::raft_types::{LogId, RaftId, Snapshot, SnapshotMeta, SnapshotParts, TypeConfig, Vote};
-
-/// Lowest bandwidth between managers that timeouts allow for, in bytes per second. This is half of
-/// what TCP achieves with a round-trip time of 300 ms and 1 % packet loss.
-const MIN_BANDWIDTH: u64 = 30_000;
+use crate::messages::{AppendReply, decode_reply, transfer_time, unreachable};
+use crate::peers::{Peers, RpcKind};
+use crate::pipeline::{self, Reply};
+use crate::raft_types::{RaftId, Snapshot, SnapshotMeta, SnapshotParts, TypeConfig, Vote};
 
 /// The metadata that is sent before the parts of a snapshot.
 #[derive(Debug, Serialize, Deserialize)]
@@ -32,56 +34,31 @@ pub struct SnapshotHeader {
     pub(crate) meta: SnapshotMeta,
 }
 
-/// A follower's reply to log entries. It mirrors openraft's [`AppendResult`], which cannot be encoded.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum AppendReply {
-    /// The follower's log matches that of the leader up to this entry.
-    Accepted(Option<LogId>),
-    /// The follower does not have the entry `log_id`. The hint has samples of its log, with which the
-    /// leader finds the last common entry.
-    Conflict { log_id: LogId, hint: Option<Vec<LogId>> },
-    /// The follower knows a later leader or candidate.
-    HigherVote(Vote),
-}
-
-impl From<AppendResult<TypeConfig>> for AppendReply {
-    fn from(result: AppendResult<TypeConfig>) -> Self {
-        match result {
-            Ok(last) => Self::Accepted(last),
-            Err(AppendError::Conflict { log_id, hint }) => {
-                Self::Conflict { log_id, hint: hint.map(|hint| hint.log_ids) }
-            }
-            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
-        }
-    }
-}
-
-impl From<AppendReply> for AppendResult<TypeConfig> {
-    fn from(reply: AppendReply) -> Self {
-        match reply {
-            AppendReply::Accepted(last) => Ok(last),
-            AppendReply::Conflict { log_id, hint } => {
-                Err(AppendError::Conflict { log_id, hint: hint.map(ConflictHint::new) })
-            }
-            AppendReply::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
-        }
-    }
-}
-
 /// Creates a [`PeerConnection`] for each of the other managers.
-pub(crate) struct PeerFactory(pub(crate) Arc<dyn Peers>);
+pub(crate) struct PeerFactory {
+    pub(crate) peers: Arc<dyn Peers>,
+    /// Whether all managers accept streams of log entries.
+    pub(crate) is_upgraded: Arc<AtomicBool>,
+}
 
 /// The connection to another manager, as used by openraft.
 pub(crate) struct PeerConnection {
     peers: Arc<dyn Peers>,
     to: RaftMember,
+    uses_streams: Arc<AtomicBool>,
 }
 
 impl RaftNetworkFactory<TypeConfig> for PeerFactory {
     type Network = PeerConnection;
 
     async fn new_client(&mut self, target: RaftId, node: &BasicNode) -> PeerConnection {
-        PeerConnection { peers: self.0.clone(), to: RaftMember { raft_id: target, addr: node.addr.clone() } }
+        let to = RaftMember { raft_id: target, addr: node.addr.clone() };
+        PeerConnection { peers: self.peers.clone(), to, uses_streams: self.is_upgraded.clone() }
+    }
+
+    /// Heartbeats are single calls, so that they never wait behind entries for a slow disk.
+    async fn new_heartbeat_client(&mut self, target: RaftId, node: &BasicNode) -> PeerConnection {
+        PeerConnection { uses_streams: Arc::default(), ..self.new_client(target, node).await }
     }
 }
 
@@ -98,23 +75,6 @@ impl PeerConnection {
     }
 }
 
-/// Returns how long `len` bytes take at [`MIN_BANDWIDTH`]. Callers add this to their timeout, so
-/// that a large message can still arrive over a slow connection.
-fn transfer_time(len: usize) -> Duration {
-    Duration::from_micros(u64::try_from(len).unwrap_or(u64::MAX).saturating_mul(1_000_000) / MIN_BANDWIDTH)
-}
-
-/// Decodes the reply of the manager at `addr`, which contains either a result or an error message.
-fn decode_reply<R: DeserializeOwned>(addr: &str, reply: &[u8]) -> Result<R, RPCError<TypeConfig>> {
-    let failed = |reason: String| unreachable(PeerError { addr: addr.to_owned(), reason });
-    let result: Result<R, String> = encoding::decode_serde(reply).map_err(|error| failed(error.to_string()))?;
-    result.map_err(failed)
-}
-
-fn unreachable(error: PeerError) -> RPCError<TypeConfig> {
-    RPCError::Unreachable(Unreachable::new(&error))
-}
-
 impl RaftNetworkV2<TypeConfig> for PeerConnection {
     type SnapshotData = SnapshotParts;
 
@@ -125,6 +85,26 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let reply: AppendReply = self.call(RpcKind::AppendEntries, &rpc, &option).await?;
         Ok(reply.into())
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Reply>, RPCError<TypeConfig>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
+    {
+        let uses_streams = self.uses_streams.clone();
+        if uses_streams.load(Ordering::Relaxed) {
+            return Box::pin(async move { pipeline::open(&*self.peers, &self.to, input, option.hard_ttl()).await });
+        }
+        // Once the cluster is upgraded, the input ends, and openraft calls this method again.
+        let input = futures::stream::unfold((input, uses_streams), |(mut input, uses_streams)| async move {
+            let request = if uses_streams.load(Ordering::Relaxed) { None } else { input.next().await };
+            Some((request?, (input, uses_streams)))
+        });
+        stream_append_sequential(self, input.boxed(), option)
     }
 
     async fn vote(

@@ -13,10 +13,10 @@ use skep_model::{encoding, with_causes};
 use skep_tables::Tables;
 use tokio::sync::Mutex;
 
-use crate::blocking;
 use crate::log::LogStore;
 use crate::machine::{Raft, StateMachine, apply_proposal, decode_parts};
 use crate::raft_types::{SnapshotMeta, SnapshotParts};
+use crate::threads::blocking;
 
 /// The reason why a manager has no answer for a log index. None of them says anything about its state.
 #[derive(Debug, thiserror::Error)]
@@ -107,7 +107,7 @@ fn hash_stored_state(
 /// Applies the stored entries up to `last`. Returns false if a new snapshot has replaced one of them in the meantime.
 fn replay(log: &LogStore, tables: &mut Tables, last: u64) -> io::Result<bool> {
     for index in tables.index + 1..=last {
-        let Some(entry) = log.entry_unless_purged(index)? else { return Ok(false) };
+        let Some(entry) = log.entry(index)? else { return Ok(false) };
         if let EntryPayload::Normal(proposal) = &entry.payload {
             // A transaction that is rejected now was also rejected when it was first applied.
             drop(apply_proposal(tables, index, proposal));
@@ -159,11 +159,12 @@ mod tests {
     async fn stored(nodes: &[u128]) -> Stored {
         let dir = tempfile::tempdir().unwrap();
         let disk = Arc::new(SledDisk::open(dir.path()).unwrap());
-        let mut log = LogStore::open(disk.clone(), &DataKey::generate(), OnCorruption::Fail).unwrap();
+        let mut log = LogStore::open(disk.clone(), &DataKey::generate(), OnCorruption::Fail).await.unwrap();
         for (index, &node) in (1..).zip(nodes) {
             let payload = EntryPayload::Normal(Proposal(encoding::encode(&creation(node)).into()));
             log.append([Entry { log_id: log_id(index), payload }], IOFlushed::noop()).await.unwrap();
         }
+        log.sync().await.unwrap();
         Stored { log, disk, _dir: dir }
     }
 
@@ -202,6 +203,7 @@ mod tests {
         assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
 
         stored.log.purge(log_id(1)).await.unwrap();
+        stored.log.sync().await.unwrap();
         assert_eq!(hash_stored_state(&stored.log, None, 3, &in_memory).unwrap(), None);
     }
 

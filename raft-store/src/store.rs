@@ -5,10 +5,12 @@
 //! would compile openraft's generic code again, which takes a minute per crate.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
@@ -30,10 +32,11 @@ use crate::loading;
 use crate::loading::{DataLoss, LoadedStore, unusable};
 use crate::log::OnCorruption;
 use crate::machine::{PublishedState, Raft};
+use crate::messages::AppendReply;
 use crate::pacemaker::{Pacemaker, SharedTimers, end_lease};
-use crate::peers::{Peers, RpcKind, WrongRecipient};
+use crate::peers::{Frames, Peers, RpcKind, WrongRecipient};
 use crate::raft_types::{Proposal, RaftId, Snapshot, TypeConfig};
-use crate::rpc::{AppendReply, PeerFactory, SnapshotHeader};
+use crate::rpc::{PeerFactory, SnapshotHeader};
 use crate::state_hash::{HashError, StateHasher};
 use crate::timers::Timers;
 
@@ -83,6 +86,7 @@ pub struct Store {
     published: Arc<PublishedState>,
     leadership: watch::Receiver<Leadership>,
     activity: Arc<Activity>,
+    is_upgraded: Arc<AtomicBool>,
     /// Only Raft keeps the database open. Requests and connections may hold a handle to the store
     /// long after a shutdown, and must not keep it from being opened again.
     disk: Weak<dyn Disk>,
@@ -197,9 +201,8 @@ impl Store {
             let raft_config = raft_config(config, timers.longest_lease());
             let raft_config = Arc::new(raft_config.map_err(|error| OpenError::Raft(error.to_string()))?);
             let timers = SharedTimers::new(timers);
-            let network = PeerFactory(peers.clone());
-            let activity = log.activity.clone();
-            let disk_failure = log.failure.clone();
+            let (activity, disk_failure, is_upgraded) = (log.activity(), log.failure(), log.upgrade_flag());
+            let network = PeerFactory { peers: peers.clone(), is_upgraded: is_upgraded.clone() };
             let raft = Raft::new(config.raft_id, raft_config, network, log, machine).await.map_err(|error| {
                 match disk_failure.get() {
                     // Openraft may write at its start, for example to delete entries that a snapshot covers.
@@ -217,12 +220,13 @@ impl Store {
                 drop(raft.trigger().elect(false).await);
             }
             let leadership = follow_leadership(&raft, disk_failure, timers.clone());
-            let pacemaker = Arc::new(Pacemaker::start(raft.clone(), peers.clone(), timers.clone()));
+            let pacemaker = Arc::new(Pacemaker::start(raft.clone(), peers.clone(), timers.clone(), activity.clone()));
             Ok(Self {
                 raft,
                 published,
                 leadership,
                 activity,
+                is_upgraded,
                 disk: Arc::downgrade(&disk),
                 peers: Arc::downgrade(&peers),
                 hasher: StateHasher::default(),
@@ -239,12 +243,18 @@ impl Store {
         })
     }
 
+    /// Lets the store write its log to segments, and replicate it over streams. Call this once the cluster has
+    /// [`ClusterVersion::LOG_SEGMENTS`](skep_model::ClusterVersion::LOG_SEGMENTS): older versions know neither.
+    pub fn upgrade(&self) {
+        self.is_upgraded.store(true, Ordering::Relaxed);
+    }
+
     /// Writes a backup of the state, from which [`open_for_recovery`](Self::open_for_recovery) can
     /// recover if the database is damaged. Does nothing for simulated disks.
     pub fn write_backup(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let (Some(backup), Some(disk)) = (&self.backup, self.disk.upgrade()) else { return };
-            if let Err(error) = backup.write(&self.raft, &*disk).await {
+            let Some(backup) = &self.backup else { return };
+            if let Err(error) = backup.write(&self.raft).await {
                 tracing::warn!(error = with_causes(&error), "cannot write the backup of the cluster's state");
             }
         })
@@ -276,6 +286,18 @@ impl Store {
     #[must_use]
     pub fn activity(&self) -> ActivityCounts {
         self.activity.counts()
+    }
+
+    /// Returns the time that a sync of this manager's disk has recently taken.
+    #[must_use]
+    pub fn sync_time(&self) -> Duration {
+        self.activity.sync_time()
+    }
+
+    /// Returns whether this manager has taken part in an election within the given time.
+    #[must_use]
+    pub fn has_seen_election(&self, within: Duration) -> bool {
+        self.timers.lock().election_end().is_some_and(|end| Instant::now() < end + within)
     }
 
     /// Returns the current state on this manager, which may be outdated.
@@ -530,6 +552,7 @@ impl Store {
     pub fn abdicate(&self) -> BoxFuture<'_, bool> {
         Box::pin(async move {
             let Some(target) = self.best_successor() else { return false };
+            self.timers.lock().record_election(Instant::now());
             self.raft.trigger().transfer_leader(target).await.is_ok()
         })
     }
@@ -569,6 +592,7 @@ impl Store {
             let Ok(_transferring) = tokio::time::timeout(timeout, self.transfer_lock.write()).await else {
                 return false;
             };
+            self.timers.lock().record_election(Instant::now());
             if self.raft.trigger().transfer_leader(target).await.is_err() {
                 return false;
             }
@@ -730,7 +754,10 @@ impl Store {
                     Err(error) => reply::<(), _>(Err(error)),
                 },
                 RpcKind::TransferLeader => match encoding::decode_serde(body) {
-                    Ok(request) => reply(self.raft.handle_transfer_leader(request).await),
+                    Ok(request) => {
+                        self.timers.lock().record_election(Instant::now());
+                        reply(self.raft.handle_transfer_leader(request).await)
+                    }
                     Err(error) => reply::<(), _>(Err(error)),
                 },
                 RpcKind::HashState => match encoding::decode_serde(body) {
@@ -741,8 +768,21 @@ impl Store {
         })
     }
 
+    /// Handles a stream of log entries from the leader, and returns the replies. Each request comes with the addressed
+    /// member. The stream ends with the first one that is unreadable, or is for another member.
+    pub fn handle_stream(&self, requests: Frames<(RaftId, Vec<u8>)>) -> Frames {
+        let (own, timers) = (self.raft_id(), self.timers.clone());
+        let requests = requests.scan((), move |(), (to, body)| {
+            let request = (to == own).then(|| encoding::decode_serde(&body).ok()).flatten();
+            drop(request.as_ref().map(|_| LeaderMessage::new(&timers)));
+            std::future::ready(request)
+        });
+        self.raft.stream_append(requests).map(|result| reply(result.map(AppendReply::from))).boxed()
+    }
+
     /// Answers a request for a vote or a pre-vote. Refuses it while this manager hears from a
     /// leader, unless that leader has asked for the election (Raft dissertation, section 4.2.3).
+    /// Refuses a pre-vote while another election is under way.
     async fn vote(
         &self,
         kind: RpcKind,
@@ -751,7 +791,13 @@ impl Store {
         let own = self.raft.with_raft_state(|state| *state.vote_ref()).await?;
         let now = Instant::now();
         let is_transfer = request.leadership_transfer_from.is_some();
-        if self.timers.lock().lease_end(now).is_some_and(|end| now < end) && !is_transfer {
+        let refuses_until = {
+            let mut timers = self.timers.lock();
+            timers.set_sync_time(self.sync_time());
+            timers.record_vote(own, now);
+            timers.lease_end(now).max(timers.election_end().filter(|_| kind == RpcKind::PreVote))
+        };
+        if refuses_until.is_some_and(|end| now < end) && !is_transfer {
             return Ok(VoteResponse::new(own, None, false));
         }
         end_lease(&self.raft, own).await?;

@@ -1,8 +1,9 @@
 //! The watermark: the minimum length of the log, stored in a file next to the database.
 //!
-//! If sled finds a damaged page, it drops all later data without an error. The manager would then
-//! have lost entries that it has acknowledged, and might vote for a leader that lacks them, too. To
-//! detect this, the length of the log is compared with the watermark at each start.
+//! A damaged record looks like the end of the log. The manager would then have lost entries that it has
+//! acknowledged, and might vote for a leader that lacks them, too. To detect this, the length of the log is
+//! compared with the watermark at each start. That length is a position in the segments, or the number of entries
+//! while sled has the log.
 //!
 //! The watermark is raised only after the entries are on the disk, and its file is not synced then.
 //! After a power cut, the watermark may therefore be too low, but never too high.
@@ -24,8 +25,7 @@ impl Watermark {
         Ok(Self(file))
     }
 
-    /// Returns the stored minimum length of the log: the index after the last entry that is known
-    /// to have reached the disk. Returns 0 if the file is empty or invalid.
+    /// Returns the length of the log that is known to have reached the disk. Returns 0 if the file is empty or invalid.
     pub(crate) fn read(&self) -> io::Result<u64> {
         let mut bytes = [0; LEN];
         match self.0.read_exact_at(&mut bytes, 0) {

@@ -11,11 +11,11 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures::FutureExt as _;
+use futures::{FutureExt as _, StreamExt as _};
 use skep_model::node::RaftMember;
 use skep_model::{Secret, SecretBytes, SecretId, SecretSpec, Timestamp};
 use skep_raft_store::{
-    AddMemberError, DataKey, PeerError, Peers, ProposeError, RpcKind, Store, StoreConfig, Transaction,
+    AddMemberError, DataKey, Frames, PeerError, Peers, ProposeError, RpcKind, Store, StoreConfig, Transaction,
     TransactionError, WrongRecipient,
 };
 
@@ -52,6 +52,14 @@ impl TestNetwork {
 impl Peers for TestNetwork {
     async fn call(&self, to: &RaftMember, kind: RpcKind, body: Vec<u8>, _: Duration) -> Result<Vec<u8>, PeerError> {
         self.store(&to.addr)?.handle_rpc(to.raft_id, kind, &body).await.map_err(|error| refused(to, &error))
+    }
+
+    async fn replicate(&self, to: &RaftMember, requests: Frames, _: Duration) -> Result<Frames, PeerError> {
+        let (network, member) = (self.clone(), to.clone());
+        let requests = requests.scan((), move |(), request| {
+            std::future::ready(network.store(&member.addr).ok().map(|_| (member.raft_id, request)))
+        });
+        Ok(self.store(&to.addr)?.handle_stream(requests.boxed()))
     }
 
     async fn send_snapshot(
@@ -125,7 +133,7 @@ impl Swarm {
 
 async fn open(dir: &Path, id: u64, shared: Arc<Mutex<NetworkState>>) -> Result<Store, skep_raft_store::OpenError> {
     let config = config(&dir.join(format!("m{id}")), id);
-    Store::open(config, Arc::new(TestNetwork { from: format!("m{id}"), shared })).await
+    Store::open(config, Arc::new(TestNetwork { from: format!("m{id}"), shared })).await.inspect(Store::upgrade)
 }
 
 fn config(dir: &Path, raft_id: u64) -> StoreConfig {

@@ -42,7 +42,12 @@ pub async fn test_node(engine: Arc<Engine>, overlay: Arc<Overlay>, conditions: w
     let disks = one_per_disk(vec![data_dir.to_owned(), data_dir.join("volumes"), engine.run_dir().to_owned()]);
 
     let mut tests = JoinSet::new();
-    tests.spawn(writes::test(disks.clone(), report(ConditionKind::DiskErrors), report(ConditionKind::DiskHangs)));
+    tests.spawn(writes::test(
+        disks.clone(),
+        report(ConditionKind::DiskErrors),
+        report(ConditionKind::DiskHangs),
+        report(ConditionKind::DiskSlow),
+    ));
     tests.spawn(space::test(
         engine.clone(),
         disks,

@@ -190,7 +190,7 @@ mod tests {
         let found = crate::thread::simulate(1, || async {
             let cluster = Cluster::with(3, 0, Duration::ZERO).await.unwrap();
             cluster.recover().await.unwrap();
-            cluster.hosts[1].disk.lose_log_entry(2);
+            cluster.hosts[1].disk.lose_log_entries();
             tokio::time::sleep(Duration::from_secs(10)).await;
             cluster.recover().await
         });

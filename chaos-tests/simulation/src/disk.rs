@@ -5,12 +5,16 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use skep_raft_store::{DiskTable, KeyRange, Syncing};
+use skep_raft_store::{DiskTable, KeyRange, Segment, Syncing};
 
-/// Longest duration of a sync.
+/// Longest duration of a sync, unless the disk is slow.
 const SYNC_MILLIS_MAX: u64 = 10;
 const SNAPSHOT_MILLIS_MAX: u64 = 6000;
 const FREE_BYTES: u64 = 1 << 30;
+/// Segments are short, so that each run needs several.
+const SEGMENT_LEN: usize = 16 << 10;
+/// The unit in which a power cut keeps or loses unsynced data.
+const SECTOR_LEN: usize = 512;
 
 /// The disk of one host.
 #[derive(Clone, Default)]
@@ -26,10 +30,31 @@ struct DiskState {
     /// The store's watermark (the recorded length of its log): the value in memory, and the value
     /// that survives a power cut.
     watermark: (u64, u64),
+    segments: BTreeMap<u64, SegmentState>,
     is_full: bool,
+    /// The time that each sync takes in addition.
+    slowness: Duration,
     /// Generation of the process that may use the disk. Processes of earlier generations were
     /// killed.
     process: u64,
+}
+
+#[derive(Default)]
+struct SegmentState {
+    cached: Vec<u8>,
+    durable: Vec<u8>,
+}
+
+impl SegmentState {
+    fn cut_power(&mut self) {
+        self.durable.resize(self.cached.len(), 0);
+        for (durable, cached) in self.durable.chunks_mut(SECTOR_LEN).zip(self.cached.chunks(SECTOR_LEN)) {
+            if rand::random() {
+                durable.copy_from_slice(cached);
+            }
+        }
+        self.cached.clone_from(&self.durable);
+    }
 }
 
 /// The data needed to undo an unsynced disk write in a simulated power cut.
@@ -71,16 +96,21 @@ impl Disk {
         }
         content.synced += content.unsynced.len();
         content.unsynced.clear();
+        content.segments.values_mut().for_each(SegmentState::cut_power);
         if rand::random() {
             content.watermark.0 = content.watermark.1;
         }
         content.watermark.1 = content.watermark.0;
     }
 
-    /// Loses the log entry at `index`, without an error.
+    /// Loses the log entries of all segments, without an error.
     #[cfg(test)]
-    pub(crate) fn lose_log_entry(&self, index: u64) {
-        self.content().tables.get_mut("log").unwrap().remove(&index.to_be_bytes()[..]).unwrap();
+    pub(crate) fn lose_log_entries(&self) {
+        self.content().segments.values_mut().for_each(|segment| segment.cached.fill(0));
+    }
+
+    pub(crate) fn set_slowness(&self, slowness: Duration) {
+        self.content().slowness = slowness;
     }
 
     pub(crate) fn set_full(&self, is_full: bool) {
@@ -89,6 +119,10 @@ impl Disk {
 }
 
 impl DiskState {
+    fn segment(&mut self, number: u64) -> io::Result<&mut SegmentState> {
+        self.segments.get_mut(&number).ok_or_else(|| io::ErrorKind::NotFound.into())
+    }
+
     fn change(&mut self, table: &str, key: &[u8], value: Option<&[u8]>) {
         let records = self.tables.entry(table.to_owned()).or_default();
         let before = match value {
@@ -116,6 +150,11 @@ impl DiskHandle {
         let content = self.content()?;
         if content.is_full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(content) }
     }
+
+    async fn wait_for_sync(&self) {
+        let slowness = self.disk.content().slowness;
+        tokio::time::sleep(slowness + Duration::from_millis(rand::random_range(0..=SYNC_MILLIS_MAX))).await;
+    }
 }
 
 impl skep_raft_store::Disk for DiskHandle {
@@ -136,13 +175,41 @@ impl skep_raft_store::Disk for DiskHandle {
         let handle = self.clone();
         Box::pin(async move {
             let written = handle.content().map(|content| content.synced + content.unsynced.len())?;
-            tokio::time::sleep(Duration::from_millis(rand::random_range(0..=SYNC_MILLIS_MAX))).await;
+            handle.wait_for_sync().await;
             let mut content = handle.writable()?;
             let durable = written.saturating_sub(content.synced);
             content.unsynced.drain(..durable);
             content.synced += durable;
             Ok(())
         })
+    }
+
+    fn segment_len(&self) -> u64 {
+        SEGMENT_LEN as u64
+    }
+
+    fn segments(&self) -> io::Result<Vec<u64>> {
+        Ok(self.content()?.segments.keys().copied().collect())
+    }
+
+    fn create_segment(&self, number: u64) -> Syncing {
+        let handle = self.clone();
+        Box::pin(async move {
+            handle.wait_for_sync().await;
+            let zeros = vec![0; SEGMENT_LEN];
+            handle.writable()?.segments.insert(number, SegmentState { cached: zeros.clone(), durable: zeros });
+            Ok(())
+        })
+    }
+
+    fn segment(&self, number: u64) -> io::Result<Box<dyn Segment>> {
+        self.content()?.segment(number)?;
+        Ok(Box::new(SegmentHandle { handle: self.clone(), number }))
+    }
+
+    fn remove_segment(&self, number: u64) -> io::Result<()> {
+        self.content()?.segments.remove(&number);
+        Ok(())
     }
 
     fn watermark(&self) -> io::Result<u64> {
@@ -162,6 +229,41 @@ impl skep_raft_store::Disk for DiskHandle {
     fn free_bytes(&self) -> io::Result<u64> {
         Ok(if self.content()?.is_full { 0 } else { FREE_BYTES })
     }
+}
+
+struct SegmentHandle {
+    handle: DiskHandle,
+    number: u64,
+}
+
+impl Segment for SegmentHandle {
+    fn read(&self, offset: u64, len: u64) -> io::Result<Vec<u8>> {
+        let mut content = self.handle.content()?;
+        let rest = content.segment(self.number)?.cached.get(index(offset)..).unwrap_or_default();
+        Ok(rest[..index(len).min(rest.len())].to_vec())
+    }
+
+    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let mut content = self.handle.writable()?;
+        let cached = &mut content.segment(self.number)?.cached;
+        cached.resize(cached.len().max(index(offset) + bytes.len()), 0);
+        cached[index(offset)..][..bytes.len()].copy_from_slice(bytes);
+        Ok(())
+    }
+
+    fn sync(&self) -> Syncing {
+        let (handle, number) = (self.handle.clone(), self.number);
+        Box::pin(async move {
+            let written = handle.content()?.segment(number)?.cached.clone();
+            handle.wait_for_sync().await;
+            handle.writable()?.segment(number)?.durable = written;
+            Ok(())
+        })
+    }
+}
+
+fn index(bytes: u64) -> usize {
+    usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
 struct Table {

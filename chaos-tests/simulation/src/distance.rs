@@ -1,4 +1,4 @@
-//! Checks that managers work at any distance from each other, and how fast they replace a leader.
+//! Checks that managers work at any distance from each other and on slow disks, and how fast they replace a leader.
 
 use std::time::Duration;
 
@@ -61,6 +61,43 @@ mod tests {
             }
             start.elapsed()
         })
+    }
+
+    /// Replaces the leader of three managers, of which those in `slow` need a second for each sync. The old leader returns
+    /// at once. Returns the time until the others could renew a lease.
+    fn restart_on_slow_disks(seed: u64, slow: &'static [usize], is_clean: bool) -> Duration {
+        crate::thread::simulate(seed, move || async move {
+            let cluster = Cluster::with(3, 0, Duration::ZERO).await.unwrap();
+            cluster.recover().await.unwrap();
+            let managers = managers(&cluster);
+            let leader = managers.iter().position(Manager::is_leader).unwrap();
+            slow.iter().for_each(|at| cluster.hosts[(leader + at) % 3].disk.set_slowness(Duration::from_secs(1)));
+            check_stable(&cluster, Duration::from_secs(5)).await.unwrap();
+
+            let start = Instant::now();
+            if is_clean {
+                managers[leader].store().transfer_leadership(Duration::from_secs(2)).await;
+            }
+            cluster.hosts[leader].kill();
+            cluster.start_daemons();
+            while let Err(error) = managers[(leader + 1) % 3].read().await {
+                assert!(start.elapsed() < Duration::from_secs(60), "{error}");
+            }
+            let time = start.elapsed();
+            cluster.recover().await.unwrap();
+            check_stable(&cluster, Duration::from_secs(5)).await.unwrap();
+            time
+        })
+    }
+
+    #[test]
+    fn leader_on_slow_disks_is_replaced_well_within_a_lease() {
+        let cases: [&[usize]; 4] = [&[0, 1, 2], &[1, 2], &[1], &[0, 2]];
+        for (seed, (slow, is_clean)) in (1..).zip(cases.into_iter().flat_map(|slow| [(slow, true), (slow, false)])) {
+            let time = restart_on_slow_disks(seed, slow, is_clean);
+            println!("{time:?} with {slow:?}, clean: {is_clean}");
+            assert!(time < skep_model::volume_policy::LEASE_PERIOD * 2 / 3, "{time:?} with seed {seed}");
+        }
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Causes faults: crashes, power cuts, partitions, slow links, full disks, sick nodes and clocks that jump.
+//! Causes faults: crashes, power cuts, partitions, slow links, full and slow disks, sick nodes and clocks that jump.
 
 use std::time::Duration;
 
@@ -10,6 +10,8 @@ use crate::cluster::Cluster;
 const PAUSE_MILLIS_MAX: u64 = 1500;
 /// Message delays to choose from, ranging from a LAN to an intercontinental link.
 const DELAYS_MILLIS: [u64; 3] = [1, 10, 100];
+/// Additional times of a sync to choose from.
+const SYNCS_MILLIS: [u64; 3] = [0, 100, 1000];
 const JUMP_SECONDS_MAX: u64 = 3600;
 /// Possible downtimes of a restarted daemon. With the longest, the leader marks the node as down,
 /// but does not replace its tasks yet.
@@ -22,7 +24,7 @@ pub(crate) async fn inject(cluster: &Cluster, duration: Duration) -> u64 {
     while Instant::now() < end {
         tokio::time::sleep(Duration::from_millis(rand::random_range(0..PAUSE_MILLIS_MAX))).await;
         let host = &cluster.hosts[rand::random_range(0..cluster.hosts.len())];
-        let fault = match rand::random_range(0..14) {
+        let fault = match rand::random_range(0..15) {
             0..=2 => {
                 host.kill();
                 "killed a daemon"
@@ -86,6 +88,11 @@ pub(crate) async fn inject(cluster: &Cluster, duration: Duration) -> u64 {
                 host.containers.boot.conditions.send_replace(found.into_iter().collect());
                 "changed the conditions of a host"
             }
+            13 => {
+                let slowness = Duration::from_millis(SYNCS_MILLIS[rand::random_range(0..3)]);
+                cluster.hosts.iter().filter(|_| rand::random()).for_each(|host| host.disk.set_slowness(slowness));
+                "changed the speed of some disks"
+            }
             _ => {
                 cluster.hosts.iter().for_each(|host| cluster.network.set_partition(host.addr, 0));
                 "healed the network partition"
@@ -124,6 +131,7 @@ pub(crate) fn end(cluster: &Cluster) {
     for host in &cluster.hosts {
         cluster.network.set_partition(host.addr, 0);
         host.disk.set_full(false);
+        host.disk.set_slowness(Duration::ZERO);
         host.containers.boot.conditions.send_replace([].into());
     }
     cluster.start_daemons();

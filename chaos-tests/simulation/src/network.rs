@@ -8,6 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt as _;
+use http_body_util::{BodyStream, StreamBody};
 use skep_manager::transport::{CallError, ManagerChannel, PeerInfo};
 use skep_manager::{BulkReply, BulkTransport, Envelope, Manager};
 use skep_pki::{PeerIdentity, TlsError};
@@ -31,6 +33,8 @@ const JITTER: f64 = 0.15;
 /// The time that TCP waits in addition to the round trip before it sends a lost packet again.
 const RETRANSMISSION_DELAY: Duration = Duration::from_millis(200);
 const CONNECTION_BUFFER_LEN: usize = 1 << 20;
+/// The number of messages of a stream that may be on their way.
+const STREAM_BUFFER_LEN: usize = 16;
 
 /// The network that connects all hosts.
 #[derive(Clone, Default)]
@@ -158,8 +162,11 @@ impl Endpoint {
         let connected = self.connect(&addr).await;
         let (to, listener) = connected.map_err(|error| tonic::ConnectError(error.into()))?;
         request.extensions_mut().insert(self.peer());
+        let is_stream = request.uri().path().ends_with("/Replicate");
+        let relay = |body, from, to| if is_stream { self.relay(body, from, to, &listener.killed) } else { body };
+        let request = request.map(|body| relay(body, self.addr, to));
         // The manager completes the request even if the caller has exited.
-        let response = tokio::spawn(listener.routes.oneshot(request));
+        let response = tokio::spawn(listener.routes.clone().oneshot(request));
         let lost = || io::Error::from(io::ErrorKind::ConnectionReset);
         let response = tokio::select! {
             response = response => response?,
@@ -168,7 +175,24 @@ impl Endpoint {
         if self.killed.is_cancelled() || !self.network.deliver(to, self.addr, CONNECTION_TIMEOUT).await {
             return Err(lost().into());
         }
-        Ok(response?)
+        Ok(response?.map(|body| relay(body, to, self.addr)))
+    }
+
+    /// Carries one direction of a stream, in its order. It ends with a lost message, or when either process is killed.
+    fn relay(&self, body: Body, from: SocketAddr, to: SocketAddr, peer_killed: &CancellationToken) -> Body {
+        let network = self.network.clone();
+        let deliveries = BodyStream::new(body).map(move |frame| {
+            let network = network.clone();
+            async move {
+                if network.deliver(from, to, CONNECTION_TIMEOUT).await {
+                    frame
+                } else {
+                    Err(tonic::Status::unavailable("lost"))
+                }
+            }
+        });
+        let frames = deliveries.buffered(STREAM_BUFFER_LEN).take_until(self.killed.clone().cancelled_owned());
+        Body::new(StreamBody::new(frames.take_until(peer_killed.clone().cancelled_owned())))
     }
 
     /// Opens a worker's session with the manager at `addr`.

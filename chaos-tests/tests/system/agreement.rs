@@ -26,21 +26,26 @@ fn falsify_label(host: &Host) {
     let key_file = std::fs::read_to_string(dir.join("data.key")).unwrap();
     let key = hex::decode(key_file.lines().last().unwrap()).unwrap();
     let cipher = Cipher::new(&key.try_into().unwrap());
-    let database = sled::Config::new().path(dir.join("store/db")).flush_every_ms(None).open().unwrap();
-    let log = database.open_tree("log").unwrap();
+    let path = dir.join("store/db/log/0000000001");
+    let mut segment = std::fs::read(&path).unwrap();
 
-    let mut changed = 0;
-    for (index, sealed) in log.iter().map(Result::unwrap) {
-        let context = [b"log/", &index[..]].concat();
-        // Long entries are stored in another tree.
-        let Some(mut entry) = cipher.open(&context, &sealed) else { continue };
-        if let Some(start) = entry.windows(ORIGINAL.len()).position(|bytes| bytes == ORIGINAL.as_bytes()) {
-            entry[start..][..FALSIFIED.len()].copy_from_slice(FALSIFIED.as_bytes());
-            log.insert(index, cipher.seal(&context, &entry)).unwrap();
+    // Each record is sealed with the tag of its predecessor, so all later ones change, too.
+    let (mut changed, mut offset, mut old_tag, mut new_tag) = (0, 0, [0; 16], [0; 16]);
+    while let len @ 1.. = u32::from_be_bytes(*segment[offset..].first_chunk().unwrap()) as usize {
+        let context =
+            |tag: [u8; 16]| [&b"segment/"[..], &1u64.to_be_bytes(), &(offset as u64).to_be_bytes(), &tag].concat();
+        let sealed = &mut segment[offset + 4..][..len];
+        let mut record = cipher.open(&context(old_tag), sealed).unwrap();
+        if let Some(start) = record.windows(ORIGINAL.len()).position(|bytes| bytes == ORIGINAL.as_bytes()) {
+            record[start..][..FALSIFIED.len()].copy_from_slice(FALSIFIED.as_bytes());
             changed += 1;
         }
+        old_tag = *sealed.last_chunk().unwrap();
+        sealed.copy_from_slice(&cipher.seal(&context(new_tag), &record));
+        new_tag = *sealed.last_chunk().unwrap();
+        offset += 4 + len;
     }
-    database.flush().unwrap();
+    std::fs::write(path, segment).unwrap();
     assert_eq!(changed, 1);
 }
 

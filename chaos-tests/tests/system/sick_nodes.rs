@@ -181,6 +181,17 @@ fn only_manager_renews_leases_while_its_disk_hangs() {
 }
 
 #[test]
+fn slow_disk_is_named_and_still_takes_a_large_write() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    let (host, shell) = (cluster.host(1), terminal(cluster.host(1)));
+    let delay = ["-f", "-o", "/dev/null", "-e", "trace=fdatasync", "-e", "inject=fdatasync:delay_enter=700000"];
+    host.spawn("strace", &[&delay[..], &["-p", &host.daemon_pid().to_string()]].concat());
+    shell.awaits("skep why", "n1 has a slow disk\n  Cause: its disk with");
+    shell.ok("head -c 1000000 /dev/urandom | skep config create large -");
+}
+
+#[test]
 fn leader_whose_disk_hangs_stays_if_the_others_cannot_elect_one() {
     require_root!();
     let cluster = TestCluster::new(3);

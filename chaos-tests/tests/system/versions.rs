@@ -137,6 +137,19 @@ fn cluster_of_the_first_release_starts_with_all_its_objects() {
 }
 
 #[test]
+fn cluster_with_its_whole_log_in_sled_moves_to_segments_and_survives_a_crash() {
+    require_root!();
+    let cluster = TestCluster::new(1);
+    let host = cluster.host(1);
+    check_stored_cluster(host, ClusterVersion::COMPOSE_CONTAINERS);
+    host.ok(&["config", "create", "new", "/etc/hostname"]);
+    assert!(host.data().join("swarm/raft/store/db/log/0000000001").exists());
+    host.kill_daemon();
+    host.start_daemon();
+    assert_eq!(host.ok(&["config", "ls", "--format", "{{.Name}}"]), "new\nsettings\n");
+}
+
+#[test]
 fn cluster_of_the_latest_version_starts_with_all_its_objects() {
     require_root!();
     if std::env::var_os("SKEP_UPDATE_STORED").is_some() {

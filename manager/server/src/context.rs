@@ -132,7 +132,12 @@ impl ManagerContext {
                 condition.cause
             );
         }
-        let mut contacts = Contacts { recovered: self.recovered.get().cloned(), ..Contacts::default() };
+        let mut contacts = Contacts {
+            recovered: self.recovered.get().cloned(),
+            is_electing: self.store.has_seen_election(LEADER_TIMEOUT),
+            sync_time: self.store.sync_time(),
+            ..Contacts::default()
+        };
         let voters = self.store.voters();
         for RaftMember { raft_id: id, addr } in self.located_members() {
             match id {
@@ -286,6 +291,16 @@ impl ManagerContext {
                 changed = applied.changed() => if changed.is_err() { return },
             }
         }
+    }
+
+    /// Lets the store use its current formats as soon as no node can return to a version without them.
+    pub(crate) async fn upgrade_store(self: Arc<Self>) {
+        let version = || self.store.view().cluster().map(|cluster| cluster.version);
+        let mut applied = self.store.applied();
+        while version() < Some(skep_model::ClusterVersion::LOG_SEGMENTS) {
+            let Some(Ok(())) = self.stop.run_until_cancelled(applied.changed()).await else { return };
+        }
+        self.store.upgrade();
     }
 
     /// Keeps the channels informed of the managers' current keys, until this manager stops. The channels then refuse a

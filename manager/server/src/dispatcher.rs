@@ -297,7 +297,7 @@ impl Dispatcher {
         let id = peer.node();
         let Hello { description: encoded, bulk_port } =
             Box::pin(self.receive_hello(peer.key, &mut from_worker)).await?;
-        let description = Box::new(read_description(&encoded).map_err(|error| reject(id, &error))?);
+        let description = Box::new(read_description(&encoded, &self.store.view()).map_err(|error| reject(id, &error))?);
         drop(encoded);
         let bulk_port = u16::try_from(bulk_port).map_err(|_| Status::invalid_argument("invalid bulk port"))?;
 

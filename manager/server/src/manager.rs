@@ -281,6 +281,7 @@ impl Manager {
         context.tasks.spawn(snapshots::take_snapshots(context.store.clone(), context.stop.clone()));
         context.tasks.spawn(snapshots::write_backups(context.store.clone(), context.stop.clone()));
         context.tasks.spawn(context.clone().publish_incarnation());
+        context.tasks.spawn(context.clone().upgrade_store());
         context.tasks.spawn(context.clone().step_down_after_recovery());
         Self { context, raft_id: config.raft_id, supported_version: config.supported_version }
     }

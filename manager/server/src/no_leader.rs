@@ -1,6 +1,9 @@
 //! Explains to a user why a manager has no leader.
 
+use std::time::Duration;
+
 use skep_manager_core::outcome::NO_LEADER;
+use skep_model::condition::SLOW_SYNC;
 
 /// The state of the other managers, as seen by a manager that has no leader.
 #[derive(Debug, Default)]
@@ -13,6 +16,9 @@ pub(crate) struct Contacts {
     pub(crate) silent: Vec<String>,
     /// The address of a manager that has run a disaster recovery without this one.
     pub(crate) recovered: Option<String>,
+    /// Whether this manager has just started or voted.
+    pub(crate) is_electing: bool,
+    pub(crate) sync_time: Duration,
 }
 
 impl Contacts {
@@ -21,7 +27,7 @@ impl Contacts {
     /// Suggests a disaster recovery only if no other manager answers. It discards all changes that
     /// this manager has not received.
     pub(crate) fn explain(&self) -> String {
-        let Self { own_addr, answering, silent, recovered } = self;
+        let Self { own_addr, answering, silent, recovered, is_electing, sync_time } = self;
         let has_majority = answering.len() + 1 > silent.len();
         let is_alone = answering.is_empty();
         let answering = answering.join(", ");
@@ -36,6 +42,11 @@ impl Contacts {
                  their addresses have changed, run 'skep swarm reconnect' with the new ones. Only if \
                  they are lost for good, run 'skep swarm init --force-new-cluster' here."
             ),
+            None if has_majority && *is_electing && *sync_time >= SLOW_SYNC => format!(
+                "The managers are electing a leader: try again in some seconds. An election needs several syncs, and \
+                 this manager's disk takes {:.1} s for each.",
+                sync_time.as_secs_f64()
+            ),
             None if has_majority => format!(
                 "This manager hears from no leader, although other managers answer it: {answering}. Run the command on \
                  one of them. If it works there, they cannot connect to {own_addr}: check the firewall, and that this \
@@ -49,6 +60,14 @@ impl Contacts {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn election_on_a_slow_disk_is_not_blamed_on_the_firewall() {
+        let (answering, sync_time) = (vec!["a".to_owned()], Duration::from_millis(1040));
+        let contacts = Contacts { answering, is_electing: true, sync_time, ..Contacts::default() };
+        assert!(contacts.explain().ends_with("this manager's disk takes 1.0 s for each."));
+        assert!(Contacts { is_electing: false, ..contacts }.explain().contains("firewall"));
+    }
 
     #[test]
     fn recovery_is_only_suggested_if_no_other_manager_answers() {

@@ -8,8 +8,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use skep_model::node::RaftMember;
-use skep_raft_store::{PeerError, Peers, RpcKind, Store};
+use skep_raft_store::{Frames, PeerError, Peers, RpcKind, Store};
 use skep_rpc::grpc::RaftMessage;
 use skep_rpc::grpc::raft_client::RaftClient;
 use tokio::sync::watch;
@@ -222,6 +224,22 @@ impl Peers for RaftTransport {
         let called = self.try_call(to, kind, body, timeout).await;
         self.log_change(&to.addr, &called);
         called.map_err(|failure| failure.error)
+    }
+
+    /// Heartbeats meet the same faults, so only they are logged.
+    async fn replicate(&self, to: &RaftMember, requests: Frames, timeout: Duration) -> Result<Frames, PeerError> {
+        let to = &self.locate(to.raft_id, &to.addr);
+        let error = |reason: String| PeerError { addr: to.addr.clone(), reason };
+        let channel = self.channels.to(&to.addr).map_err(|cause| error(cause.to_string()))?;
+        let (to, incarnation) = (to.raft_id, self.incarnation.clone());
+        let message = move |body| RaftMessage { body, incarnation: incarnation.load(Ordering::Relaxed), to };
+        let mut client = RaftClient::new(channel);
+        // Without the box, the compiler cannot prove that the future is `Send`.
+        let opening: BoxFuture<'_, _> = Box::pin(client.replicate(requests.map(message)));
+        let opened = tokio::time::timeout(timeout, opening).await;
+        let opened = opened.map_err(|_| error(format!("no answer within {timeout:?}")))?;
+        let replies = opened.map_err(|status| error(describe_status(&status)))?.into_inner();
+        Ok(tokio_stream::StreamExt::map_while(replies, |reply| Some(reply.ok()?.body)).boxed())
     }
 
     async fn send_snapshot(

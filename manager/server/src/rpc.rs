@@ -5,11 +5,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use futures::StreamExt as _;
 use skep_manager_core::control::{Command, RequestId};
 use skep_manager_core::outcome::ControlErrorKind;
 use skep_model::encoding;
 use skep_model::user::Principal;
-use skep_raft_store::RpcKind;
+use skep_raft_store::{Frames, RpcKind};
 use skep_rpc::grpc::control_server::Control;
 use skep_rpc::grpc::node_ca_server::NodeCa;
 use skep_rpc::grpc::raft_server::Raft;
@@ -17,7 +18,7 @@ use skep_rpc::grpc::{
     CertificateRequest, ControlMessage, FreeSpaceReply, FreeSpaceRequest, IssuedCertificate, JoinRaftReply,
     JoinRaftRequest, RaftMessage, ReadIndexReply, ReadIndexRequest, RootCertificate, RootCertificateRequest,
 };
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, Streaming};
 
 use crate::authorization::Permission;
 use crate::ca_server::{self, CertificateDecision};
@@ -120,6 +121,23 @@ impl NodeCa for GrpcServices {
 
 #[tonic::async_trait]
 impl Raft for GrpcServices {
+    type ReplicateStream = Frames<Result<RaftMessage, Status>>;
+
+    async fn replicate(
+        &self,
+        request: Request<Streaming<RaftMessage>>,
+    ) -> Result<Response<Self::ReplicateStream>, Status> {
+        let (info, context) = (info(&request)?, self.0.clone());
+        // The stream may outlast the sender's role, so each message is checked. Heartbeats tell the sender why it has ended.
+        let requests = tokio_stream::StreamExt::map_while(request.into_inner(), move |message| {
+            let RaftMessage { body, incarnation, to } = message.ok()?;
+            context.check(&info, Permission::Manager).ok()?;
+            Envelope { to, incarnation }.other_incarnation(&context.store).is_none().then_some((to, body))
+        });
+        let replies = self.0.store.handle_stream(requests.boxed()).take_until(self.0.stop.clone().cancelled_owned());
+        Ok(Response::new(replies.map(|body| Ok(RaftMessage { body, ..RaftMessage::default() })).boxed()))
+    }
+
     async fn append_entries(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         self.raft(RpcKind::AppendEntries, request).await
     }

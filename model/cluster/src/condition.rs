@@ -1,11 +1,15 @@
 //! The faults that a node finds in itself, and the taints that the leader derives from them (ADR 91).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
 
 use crate::id::{NodeId, TaskId};
+
+/// The time of a sync from which a disk counts as slow.
+pub const SLOW_SYNC: Duration = Duration::from_millis(500);
 
 /// The conditions of a node. A healthy node has none.
 pub type Conditions = BTreeMap<ConditionKind, Condition>;
@@ -33,6 +37,8 @@ pub enum ConditionKind {
     Eviction,
     /// The node's clock differs from the leader's.
     Clock,
+    /// Syncs of the data root keep taking half a second or more.
+    DiskSlow,
 }
 
 impl ConditionKind {

@@ -203,6 +203,10 @@ pub struct NodeDescription {
     #[serde(skip)]
     #[added]
     pub running_in_docker: BTreeSet<String>,
+    /// The node's condition of a slow disk, whose kind older managers cannot decode. The leader moves it to `conditions`.
+    #[serde(skip)]
+    #[added]
+    pub slow_disk: Option<crate::condition::Condition>,
 }
 
 /// The usage of a file system, as `df` shows it. Both sizes are zero if it is unknown.

@@ -60,8 +60,10 @@ impl ClusterVersion {
     pub const FIRST: Self = Self(10);
     /// Nodes keep the containers of `skep up`, and apply all of their settings.
     pub const COMPOSE_CONTAINERS: Self = Self(11);
+    /// Managers keep Raft's log in segments, replicate it over streams, and know the condition of a slow disk.
+    pub const LOG_SEGMENTS: Self = Self(12);
     /// The highest version that this build supports.
-    pub const LATEST: Self = Self::COMPOSE_CONTAINERS;
+    pub const LATEST: Self = Self::LOG_SEGMENTS;
 
     /// Returns an error if a binary that supports up to `supported` cannot be part of a cluster
     /// with this version.

@@ -119,6 +119,7 @@ fn node() -> Node {
             closed_web_ports: None,
             open_routing: None,
             running_in_docker: BTreeSet::new(),
+            slow_disk: None,
             paused_tasks: BTreeSet::new(),
             boot: None,
             needs_reboot: false,

@@ -817,6 +817,31 @@ pub mod raft_client {
                 .insert(GrpcMethod::new("skep.swarm.v1.Raft", "AppendEntries"));
             self.inner.unary(req, path, codec).await
         }
+        /// Like AppendEntries, with one reply for each request, in their order. Needs cluster version 12.
+        pub async fn replicate(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::RaftMessage>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::RaftMessage>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/skep.swarm.v1.Raft/Replicate",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("skep.swarm.v1.Raft", "Replicate"));
+            self.inner.streaming(req, path, codec).await
+        }
         pub async fn vote(
             &mut self,
             request: impl tonic::IntoRequest<super::RaftMessage>,
@@ -919,6 +944,17 @@ pub mod raft_server {
             &self,
             request: tonic::Request<super::RaftMessage>,
         ) -> std::result::Result<tonic::Response<super::RaftMessage>, tonic::Status>;
+        /// Server streaming response type for the Replicate method.
+        type ReplicateStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::RaftMessage, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Like AppendEntries, with one reply for each request, in their order. Needs cluster version 12.
+        async fn replicate(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::RaftMessage>>,
+        ) -> std::result::Result<tonic::Response<Self::ReplicateStream>, tonic::Status>;
         async fn vote(
             &self,
             request: tonic::Request<super::RaftMessage>,
@@ -1053,6 +1089,50 @@ pub mod raft_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/skep.swarm.v1.Raft/Replicate" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReplicateSvc<T: Raft>(pub Arc<T>);
+                    impl<T: Raft> tonic::server::StreamingService<super::RaftMessage>
+                    for ReplicateSvc<T> {
+                        type Response = super::RaftMessage;
+                        type ResponseStream = T::ReplicateStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<tonic::Streaming<super::RaftMessage>>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Raft>::replicate(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReplicateSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

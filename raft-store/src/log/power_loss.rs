@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use openraft::storage::{IOFlushed, RaftLogStorage as _};
@@ -83,16 +84,20 @@ async fn writer() {
     let Some(writer) = skep_power_loss::writer() else { return };
     let mut random = StdRng::seed_from_u64(writer.seed);
     println!();
-    let mut store = open(&writer.directory).unwrap();
+    let mut store = open(&writer.directory).await.unwrap();
+    store.save_vote(&Vote::new(1, 1)).await.unwrap();
+    // The log starts in sled, and moves to segments.
+    let upgrade = random.random_range(0..OPERATIONS / 2);
     let mut next = 1;
     let mut purged = 0;
     let mut numbers = 0..;
     append(&mut store, vec![entry(0, u64::MAX, 0)]).await;
     for operation in 0..OPERATIONS {
+        store.upgrade_flag().store(operation >= upgrade, Ordering::Relaxed);
         match random.random_range(0..20) {
             0 | 1 => {
-                store.save_vote(&Vote::new(operation, 1)).await.unwrap();
-                println!("vote {operation}");
+                store.save_vote(&Vote::new(operation + 1, 1)).await.unwrap();
+                println!("vote {}", operation + 1);
             }
             2 if next > purged + 4 => {
                 next -= random.random_range(1..4);
@@ -115,20 +120,22 @@ async fn writer() {
                 append(&mut store, entries).await;
                 (0..count).for_each(|at| println!("append {} {}", next + at, first + at));
                 next += count;
+                store.save_committed(Some(log_id::<TypeConfig>(1, 1, purged))).await.unwrap();
             }
         }
     }
+    assert!(writer.directory.join("store/db/log").exists());
 }
 
-fn open(dir: &Path) -> std::io::Result<LogStore> {
+async fn open(dir: &Path) -> std::io::Result<LogStore> {
     let disk = Arc::new(SledDisk::open(&dir.join("store"))?);
-    LogStore::open(disk, &DataKey::load_or_create(&dir.join("key"), None).unwrap(), OnCorruption::Fail)
+    LogStore::open(disk, &DataKey::load_or_create(&dir.join("key"), None).unwrap(), OnCorruption::Fail).await
 }
 
 /// Opens a store after a power cut, compares it with the acknowledged state, and checks that it can
 /// be used.
 async fn check(dir: &Path, expected: &Acknowledged) {
-    let mut store = open(dir).expect("the store opens after a power cut");
+    let mut store = open(dir).await.expect("the store opens after a power cut");
     let term = store.read_vote().await.unwrap().map_or(0, |vote| vote.leader_id.term);
     assert!(term >= expected.term, "the vote of term {} is lost: {term}", expected.term);
     let snapshot = store.load_snapshot::<u64>().unwrap();
@@ -148,6 +155,9 @@ async fn check(dir: &Path, expected: &Acknowledged) {
     append(&mut store, vec![entry(next, 1, 5000)]).await;
     let last = store.try_get_log_entries(next..).await.unwrap();
     assert_eq!(last.len(), 1, "the log accepts new entries");
+    store.save_vote(&Vote::new(term + 1, 1)).await.unwrap();
+    let again = super::Scan::of(&store.shared.records, OnCorruption::Fail).expect("the store opens a second time");
+    assert_eq!(again.next, next + 1, "nothing from before the power cut follows the new entry");
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! Keeps the newest log entries in memory.
 //!
-//! Raft reads each new entry once for every follower, and once more to apply it. Without this cache, each of these
-//! reads would search the database, and decrypt and decode the entry.
+//! Raft reads each new entry once for every follower, and once more to apply it, often before it is on the disk.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -9,7 +8,7 @@ use std::ops::Range;
 use super::proposal_len;
 use crate::raft_types::Entry;
 
-/// Limits for the number of entries and for their total size in bytes. Beyond them, the oldest entries are dropped.
+/// Limits for the number of entries and for their total size in bytes. Beyond them, stored entries are dropped.
 const ENTRIES_MAX: usize = 512;
 const LEN_MAX: usize = 2 << 20;
 
@@ -21,24 +20,22 @@ pub(super) struct RecentEntries {
 }
 
 impl RecentEntries {
-    /// Adds an entry that was written to the log.
+    /// Adds an entry. A gap before it means that a snapshot has replaced all earlier ones.
     pub(super) fn push(&mut self, entry: Entry) {
         if self.entries.back().is_some_and(|last| last.log_id.index + 1 != entry.log_id.index) {
-            self.clear();
+            *self = Self::default();
         }
         self.len += proposal_len(&entry);
         self.entries.push_back(entry);
+    }
 
+    /// Drops the oldest entries until the limits are met, but none from the index `unstored` on.
+    pub(super) fn shrink(&mut self, unstored: u64) {
         while (self.entries.len() > ENTRIES_MAX || self.len > LEN_MAX)
-            && let Some(oldest) = self.entries.pop_front()
+            && let Some(oldest) = self.entries.pop_front_if(|oldest| oldest.log_id.index < unstored)
         {
             self.len -= proposal_len(&oldest);
         }
-    }
-
-    /// Forgets all entries. Call this before any entry is deleted from the log.
-    pub(super) fn clear(&mut self) {
-        *self = Self::default();
     }
 
     /// Returns the entries with these indexes, or `None` unless all of them are in memory.
@@ -71,6 +68,9 @@ mod tests {
         for index in [1, 5, 6, 7] {
             recent.push(entry(index, LEN_MAX / 2));
         }
+        recent.shrink(5);
+        assert!(recent.get(5..8).is_some(), "entry 5 is not on the disk yet");
+        recent.shrink(8);
         let indexes = |range| recent.get(range).map(|entries| Vec::from_iter(entries.iter().map(|it| it.log_id.index)));
         assert_eq!(indexes(6..8), Some(vec![6, 7]));
         assert_eq!(indexes(5..8), None, "entry 5 was dropped to stay within the limit");

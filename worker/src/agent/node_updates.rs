@@ -118,6 +118,8 @@ impl NodeUpdates {
         self.description.proxy_problem.clone_from(&self.proxy_problem.borrow_and_update());
         self.description.floating_ip_problem.clone_from(&self.floating_ip_problem.borrow_and_update());
         self.description.conditions.clone_from(&self.conditions.borrow_and_update());
+        self.description.slow_disk =
+            self.description.conditions.remove(&skep_model::condition::ConditionKind::DiskSlow);
         self.description.sent_at = Some(now());
         self.description.boot = Some(self.work.boot());
         self.description.needs_reboot = host_state::needs_reboot();

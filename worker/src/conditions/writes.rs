@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use nix::libc::{EIO, EROFS, EUCLEAN};
 use nix::sys::stat::{major, minor};
-use skep_model::condition::Condition;
-use tokio::time::{sleep, timeout};
+use skep_model::condition::{Condition, SLOW_SYNC};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::report::Report;
 
@@ -21,12 +21,15 @@ const STALLED_SECONDS: u32 = 15;
 const UNOBSERVED_SECONDS: u32 = 40;
 /// The same, for a device that is busy with other writes. Slow is not broken.
 const BUSY_SECONDS: u32 = 300;
+/// The number of slow writes in a row that make a slow disk.
+const SLOW_WRITES: u32 = 6;
 
 /// Writes to each of `dirs` again and again. The first one is the data root. Never returns.
-pub(super) async fn test(dirs: Vec<PathBuf>, mut errors: Report, mut hangs: Report) {
+pub(super) async fn test(dirs: Vec<PathBuf>, mut errors: Report, mut hangs: Report, mut slow: Report) {
     // Look up the devices now: `stat` can block once a disk hangs.
     let counters = Vec::from_iter(dirs.iter().map(|dir| counter_file(dir)));
     let mut has_failed = false;
+    let mut slow_writes = 0;
     loop {
         let mut cause = None;
         for (dir, counter) in dirs.iter().zip(&counters) {
@@ -34,11 +37,15 @@ pub(super) async fn test(dirs: Vec<PathBuf>, mut errors: Report, mut hangs: Repo
                 is_of_data_root: *dir == dirs[0],
                 ..Condition::new(format!("its disk with {} {state}", dir.display()))
             };
+            let start = Instant::now();
+            let written = write_watched(dir, counter, || hangs.set(Some(fault("hangs")))).await;
+            if *dir == dirs[0] {
+                slow_writes = if written.is_ok() && start.elapsed() >= SLOW_SYNC { slow_writes + 1 } else { 0 };
+                let cause = || format!("its disk with {} takes {SLOW_SYNC:?} or more for each sync", dir.display());
+                slow.set((slow_writes >= SLOW_WRITES).then(|| Condition::new(cause())));
+            }
             // A full disk, or a lack of file descriptors, is no fault of the disk.
-            match write_watched(dir, counter, || hangs.set(Some(fault("hangs"))))
-                .await
-                .map_err(|error| error.raw_os_error())
-            {
+            match written.map_err(|error| error.raw_os_error()) {
                 Err(Some(EROFS)) => cause = cause.or_else(|| Some(fault("is read-only"))),
                 Err(Some(EIO | EUCLEAN)) => cause = cause.or_else(|| Some(fault("reports I/O errors"))),
                 Ok(()) | Err(_) => {}

@@ -62,7 +62,7 @@ fn has_sick_node(tables: &Tables, application: &Application) -> bool {
         | ConditionKind::Memory
         | ConditionKind::Dns
         | ConditionKind::Eviction => true,
-        ConditionKind::Proxy | ConditionKind::DiskFilling | ConditionKind::Clock => false,
+        ConditionKind::Proxy | ConditionKind::DiskFilling | ConditionKind::Clock | ConditionKind::DiskSlow => false,
     };
     let tasks = reachable_services(tables, application.owner()).flat_map(|service| tables.tasks_of_service(service.id));
     let mut of_tasks = tasks.filter(|task| task.is_runnable()).filter_map(|task| task.node_id).flat_map(conditions);

@@ -64,6 +64,7 @@ const fn summary(kind: ConditionKind) -> &'static str {
         ConditionKind::Memory => "is low on memory",
         ConditionKind::Dns => "cannot resolve names",
         ConditionKind::Clock => "has the wrong time",
+        ConditionKind::DiskSlow => "has a slow disk",
     }
 }
 
@@ -73,6 +74,10 @@ fn remedy(kind: ConditionKind, node: &str) -> Remedy {
     match kind {
         ConditionKind::DiskHangs => {
             read_kernel_log().and(Remedy::say("Ask your provider about its storage")).and(recovers())
+        }
+        ConditionKind::DiskSlow => {
+            Remedy::run("See which containers use the disk", format!("skep --node {node} stats"))
+                .or(Remedy::say("If none does, ask your provider about its storage"))
         }
         ConditionKind::DiskErrors => {
             read_kernel_log().and(Remedy::say("Reboot the host to check its file system, or replace the server"))

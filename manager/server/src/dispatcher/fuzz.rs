@@ -57,8 +57,8 @@ fn fuzz_worker_messages() {
 
 /// Asserts that an accepted description can be stored and read again.
 fn check_description(bytes: &[u8]) {
-    let Ok(description) = read_description(bytes) else { return };
-    let again = read_description(&encoding::encode(&description));
+    let Ok(description) = read_description(bytes, &Default::default()) else { return };
+    let again = read_description(&encoding::encode(&description), &Default::default());
     assert_eq!(again.as_ref(), Ok(&description));
 }
 

@@ -21,7 +21,7 @@ use skep_model::condition::{Condition, ConditionKind};
 use skep_model::generic_resource::validate_node_resources;
 use skep_model::node::DataPath;
 use skep_model::units::describe_duration;
-use skep_model::{Node, NodeDescription, Timestamp, encoding};
+use skep_model::{ClusterVersion, Node, NodeDescription, Timestamp, encoding};
 use skep_raft_store::{Key, Tables};
 
 /// Maximum number of tunnel keys that a node may have at the same time.
@@ -70,7 +70,7 @@ pub(super) enum DescriptionError {
 }
 
 /// Decodes a description and validates everything that does not depend on other nodes.
-pub(super) fn read_description(bytes: &[u8]) -> Result<NodeDescription, DescriptionError> {
+pub(super) fn read_description(bytes: &[u8], tables: &Tables) -> Result<NodeDescription, DescriptionError> {
     if bytes.len() > DESCRIPTION_LEN_MAX {
         return Err(DescriptionError::TooLong(bytes.len()));
     }
@@ -80,6 +80,12 @@ pub(super) fn read_description(bytes: &[u8]) -> Result<NodeDescription, Descript
     if let Some(reason) = description.proxy_problem.take() {
         let cause = format!("its proxy does not run: {reason}");
         description.conditions.insert(ConditionKind::Proxy, Condition::new(cause));
+    }
+    // Older managers could not decode this kind.
+    if let Some(condition) = description.slow_disk.take()
+        && tables.cluster().is_some_and(|cluster| cluster.version >= ClusterVersion::LOG_SEGMENTS)
+    {
+        description.conditions.insert(ConditionKind::DiskSlow, condition);
     }
     truncate_lists(&mut description);
     compare_clock(&mut description, Timestamp::from_system(SystemTime::now()));
@@ -211,7 +217,9 @@ mod tests {
 
     #[test]
     fn invalid_descriptions_are_rejected() {
-        let read = |description: &NodeDescription| read_description(&encoding::encode(description)).map(drop);
+        let read = |description: &NodeDescription| {
+            read_description(&encoding::encode(description), &Tables::default()).map(drop)
+        };
         assert_eq!(read(&description(&[1, 2], "10.0.0.1")), Ok(()));
         assert_eq!(read(&description(&[1, 2, 3], "")), Err(DescriptionError::Keys(3)));
         for addr in ["224.0.0.1", "255.255.255.255", "0.0.0.0", "ff02::1", "host"] {
@@ -230,7 +238,7 @@ mod tests {
     #[test]
     fn problem_of_the_proxy_becomes_a_condition() {
         let sent = NodeDescription { proxy_problem: Some("port 443 is in use".into()), ..NodeDescription::default() };
-        let read = read_description(&encoding::encode(&sent)).unwrap();
+        let read = read_description(&encoding::encode(&sent), &Tables::default()).unwrap();
         assert_eq!(read.conditions[&ConditionKind::Proxy].cause, "its proxy does not run: port 443 is in use");
     }
 
@@ -243,7 +251,7 @@ mod tests {
             firewall_problems: vec!["x".repeat(PROBLEM_LEN_MAX + 1); PROBLEMS_MAX + 1],
             ..NodeDescription::default()
         };
-        let read = read_description(&encoding::encode(&long)).unwrap();
+        let read = read_description(&encoding::encode(&long), &Tables::default()).unwrap();
         assert_eq!((read.volumes.len(), read.csi.len()), (VOLUMES_MAX, CSI_DRIVERS_MAX));
         assert_eq!(read.firewall_problems, vec!["x".repeat(PROBLEM_LEN_MAX); PROBLEMS_MAX]);
     }

@@ -89,7 +89,7 @@ impl Dispatcher {
             Write::Attachments(wanted) => return attachments::handle(&self.store, id, wanted).await,
             Write::Statuses(batch) => self.statuses.queue(id, batch).await?,
             Write::Description(bytes) => {
-                let description = read_description(bytes).map_err(|error| reject(id, &error))?;
+                let description = read_description(bytes, &self.store.view()).map_err(|error| reject(id, &error))?;
                 let change = |node: &Node| {
                     let mut node = Node { description: description.clone(), ..node.clone() };
                     trust::record_report(&mut node.trust, session.host, description.tls.key);
