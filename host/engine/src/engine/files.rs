@@ -337,7 +337,7 @@ impl Files {
         }
 
         let operation = container.begin_operation().await?;
-        let rootfs = self.mounter.mount_rootfs(container)?;
+        let rootfs = tokio::task::block_in_place(|| self.mounter.mount_rootfs(container))?;
         let shares = self.volumes.mount_shares_for(container);
         let shares = shares.map_err(disk_error(format!("mounting the volumes of container {}", container.id)))?;
         let mounts = Arc::new(StoppedMounts { _shares: shares, _rootfs: rootfs, _operation: operation });
