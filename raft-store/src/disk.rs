@@ -298,6 +298,8 @@ impl Syncer {
         match File::open(dir.join("db")) {
             Ok(file) => {
                 file.try_lock()?;
+                // Closing the file is not enough: a child process shares the lock until it has started its program.
+                file.unlock()?;
                 // Sled may overwrite old pages once it has read their successors, which a killed process has not synced.
                 file.sync_data()?;
             }
