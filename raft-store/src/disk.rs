@@ -195,7 +195,7 @@ impl SledDisk {
         Ok(Self {
             dir: directory.to_owned(),
             watermark: Watermark::open(&directory.join("watermark"))?,
-            // Inside the database's directory, so that a recovery renames both in one step.
+            // Keep the segments in sled's directory, so that a recovery moves both aside with one rename.
             segments: SegmentFiles::open(directory.join("db/log"))?,
             syncer,
         })

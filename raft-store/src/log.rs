@@ -140,7 +140,7 @@ impl LogStore {
         self.shared.activity.clone()
     }
 
-    /// Returns the place of the first disk error, which explains why Raft has stopped.
+    /// Returns the cell for the first disk error, which explains why Raft has stopped.
     pub(crate) fn failure(&self) -> Arc<OnceLock<io::Error>> {
         self.shared.failure.clone()
     }

@@ -34,12 +34,12 @@ struct Pipeline {
     replies: Frames,
     /// A request without entries, and the time at which it is sent unless another one has replaced it.
     delayed: Option<(Request, Instant)>,
-    /// The lengths of the unanswered requests, and the time since which the first one is the first.
+    /// The lengths of the unanswered requests, and the start of the wait for the next reply.
     unanswered: VecDeque<usize>,
     waiting_since: Instant,
 }
 
-/// Sends `requests` to a follower, and returns its replies. They end with the first error, such as `timeout` without any.
+/// Sends `requests` to a follower, and returns its replies. They end at the first error, or after `timeout` of silence.
 pub(crate) async fn open(
     peers: &dyn Peers,
     to: &RaftMember,

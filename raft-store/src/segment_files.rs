@@ -16,10 +16,10 @@ use crate::reserve;
 
 /// The length of a new segment in bytes. The tests of power cuts need many segments.
 pub(crate) const LEN: u64 = if cfg!(test) { 128 << 10 } else { 4 << 20 };
-/// The length of one write of zeros. Longer ones get large folios, which each later sync would write as a whole.
+/// The length of one write of zeros. After longer writes, the kernel may cache larger pages, and sync each as a whole.
 const ZEROS_LEN: usize = if cfg!(test) { 64 << 10 } else { 4 << 10 };
 
-/// The future of a sync. That of a real disk blocks its thread.
+/// The future of a sync. On a real disk, polling it blocks the thread.
 pub type Syncing = Pin<Box<dyn Future<Output = io::Result<()>> + Send>>;
 
 /// A file with a part of the log. If the power fails, any part of the unsynced writes may be lost.

@@ -27,7 +27,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
     }
 }
 
-/// Like [`blocking`], for work that also waits for syncs. Those of a real disk block their thread.
+/// Like [`blocking`], for work that also waits for syncs. On a real disk, each sync blocks the thread.
 pub(crate) async fn with_syncs<T: Send + 'static>(
     work: impl Future<Output = io::Result<T>> + Send + 'static,
 ) -> io::Result<T> {

@@ -47,14 +47,14 @@ impl Watermark {
         }
     }
 
-    /// Records that all entries before `index` are on the disk.
+    /// Records that the log is on the disk up to the length `index`.
     pub(crate) fn raise(&self, index: u64) -> io::Result<()> {
         let bytes = [index.to_be_bytes(), (!index).to_be_bytes()].concat();
         self.0.write_all_at(&bytes, 0)
     }
 
     /// Lowers the stored minimum length of the log to `index`, and waits until this is on the disk.
-    /// Call it before deleting the log entries at `index` and later.
+    /// Call it before making the log shorter.
     pub(crate) fn lower(&self, index: u64) -> io::Result<()> {
         self.raise(index)?;
         self.0.sync_data()

@@ -10,7 +10,7 @@ use crate::cluster::Cluster;
 const PAUSE_MILLIS_MAX: u64 = 1500;
 /// Message delays to choose from, ranging from a LAN to an intercontinental link.
 const DELAYS_MILLIS: [u64; 3] = [1, 10, 100];
-/// Additional times of a sync to choose from.
+/// Possible delays of each sync on a slow disk.
 const SYNCS_MILLIS: [u64; 3] = [0, 100, 1000];
 const JUMP_SECONDS_MAX: u64 = 3600;
 /// Possible downtimes of a restarted daemon. With the longest, the leader marks the node as down,

@@ -242,7 +242,7 @@ impl LayerStore {
                 );
             }
         };
-        // Without the thread, the layers also stay unmarked.
+        // If no thread can be started, the layers stay unmarked, which is safe.
         drop(std::thread::Builder::new().name("sync-layers".into()).spawn(sync_later));
         Ok(())
     }

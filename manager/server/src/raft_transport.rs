@@ -226,7 +226,7 @@ impl Peers for RaftTransport {
         called.map_err(|failure| failure.error)
     }
 
-    /// Heartbeats meet the same faults, so only they are logged.
+    /// Logs no failures, because the heartbeats to the same manager already do.
     async fn replicate(&self, to: &RaftMember, requests: Frames, timeout: Duration) -> Result<Frames, PeerError> {
         let to = &self.locate(to.raft_id, &to.addr);
         let error = |reason: String| PeerError { addr: to.addr.clone(), reason };

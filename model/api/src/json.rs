@@ -9,7 +9,7 @@ use serde::de::{DeserializeOwned, Deserializer, Error as _, IntoDeserializer, Ma
 use serde::{Deserialize as _, forward_to_deserialize_any};
 use serde_json::{Error, Map, Value};
 
-/// The most values in the body of a request. A value can need 350 bytes of memory for two bytes of text.
+/// The most values in the body of a request. Parsed values can need 50 times the memory of their text.
 pub const VALUES_MAX: usize = 500_000;
 
 /// Returns whether a text has more than [`VALUES_MAX`] values, without parsing it.

@@ -8,7 +8,7 @@ use skep_encoding::Extensible;
 
 use crate::id::{NodeId, TaskId};
 
-/// The time of a sync from which a disk counts as slow.
+/// A disk counts as slow if its syncs take at least this long.
 pub const SLOW_SYNC: Duration = Duration::from_millis(500);
 
 /// The conditions of a node. A healthy node has none.

@@ -20,7 +20,7 @@ const META: &str = "meta";
 pub(super) const VOTE: &str = "vote";
 /// The ID of the last entry that was deleted after a snapshot.
 pub(super) const PURGED: &str = "purged";
-/// The ID of a committed entry. Segments have later ones.
+/// The ID of the last committed entry. A `Record::Committed` in a segment overrides it.
 pub(super) const COMMITTED: &str = "committed";
 /// The number of the log's first segment. Earlier ones only wait for their deletion.
 pub(super) const FIRST_SEGMENT: &str = "first-segment";
@@ -28,7 +28,7 @@ pub(super) const FIRST_SEGMENT: &str = "first-segment";
 /// The place of a log entry on the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Location {
-    /// In sled, which has the entries from before the first segment.
+    /// In sled. Entries are written there until the first segment is started.
     Table,
     Segment(Extent),
 }

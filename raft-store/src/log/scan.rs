@@ -130,7 +130,7 @@ impl Scan {
         Ok((term < leader.term).then(|| Vote::new(leader.term, leader.node_id)))
     }
 
-    /// Lets the log go on behind its last intact entry. No present segment is written again. The caller must purge all
+    /// Continues the log after its last intact entry. Existing segments are never written again. The caller must purge all
     /// entries, which deletes those segments.
     fn give_up_the_rest(&mut self, records: &Records, cause: &io::Error) -> io::Result<()> {
         tracing::warn!(cause = with_causes(cause), "the log is damaged: deleting all entries from {} on", self.next);

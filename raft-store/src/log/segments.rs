@@ -17,7 +17,7 @@ use crate::segment_files::Segment;
 const CONTEXT: &str = "segment";
 const HEADER_LEN: usize = 4;
 const TAG_LEN: usize = 16;
-/// The bits of a watermark that hold the offset. Numbers of segments start at 1, so it is above any log index.
+/// The bits of a watermark that hold the offset. Segments are numbered from 1, so such a watermark exceeds any log index.
 const OFFSET_BITS: u32 = 36;
 
 /// New variants come last.

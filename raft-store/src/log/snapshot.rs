@@ -46,7 +46,7 @@ impl LogStore {
         let guard = self.snapshot_lock.clone().lock_owned().await;
         let (log, meta, parts) = (self.clone(), meta.clone(), parts.to_vec());
         let saved = threads::with_syncs(async move {
-            // The work goes on if the caller stops waiting, so the work holds the lock.
+            // Keep the lock until the write has ended, even if the caller is cancelled.
             let _guard = guard;
             log.write_snapshot(meta, &parts).await
         });

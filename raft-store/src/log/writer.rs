@@ -23,7 +23,7 @@ const QUEUE_LEN: usize = 4096;
 const BUFFER_LEN: usize = 64 << 10;
 
 pub(super) enum Change {
-    /// Only the commit index.
+    /// Changes nothing, but stores the commit index.
     None,
     Append(Vec<Entry>),
     Truncate {
@@ -33,7 +33,7 @@ pub(super) enum Change {
     Vote(Vote),
 }
 
-/// Who waits until a change is durable.
+/// The receiver of the result, once a change is durable.
 pub(super) enum Waiter {
     Nobody,
     Raft(IOFlushed<TypeConfig>),
@@ -78,7 +78,7 @@ pub(super) struct Writer {
     next: u64,
     committed: Option<LogId>,
     stored_committed: Option<LogId>,
-    /// The entries of the current batch, and those who wait for it.
+    /// The entries of the current batch, and the receivers of its result.
     unsynced: Vec<(u64, Location)>,
     waiters: Vec<Waiter>,
 }
@@ -244,7 +244,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Returns whether the log should leave sled, or has filled this many eighths of its segment.
+    /// Returns whether this many eighths of the current segment are used. Without a segment, returns whether the log may
+    /// start its first one.
     fn has_filled(&self, eighths: u64) -> bool {
         match &self.segment {
             Some(segment) => segment.end.position.offset >= self.shared.records.disk.segment_len() / 8 * eighths,
