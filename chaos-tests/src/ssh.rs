@@ -36,7 +36,8 @@ pub fn serve_ssh(server: &Host, client: &Host, variables: &str) {
     // Mount root's home directory in the host's mount namespace only.
     assert!(server.exec("mount", &["--bind", &at("home"), "/root"]).success);
     let address = format!("{}:2222", server.addr());
-    server.spawn("dropbear", &["-F", "-s", "-r", &at("host"), "-p", &address, "-P", &at("pid")]);
+    // Its default window of 24 kB would make uploads far slower than with OpenSSH.
+    server.spawn("dropbear", &["-F", "-s", "-W", "2097152", "-r", &at("host"), "-p", &address, "-P", &at("pid")]);
     let options = "-o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -q";
     write(&bin.join("ssh"), format!("#!/bin/sh\nexec /usr/bin/ssh -i {} {options} \"$@\"\n", at("client")), 0o755);
 }

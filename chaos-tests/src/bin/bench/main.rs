@@ -8,6 +8,7 @@
 
 mod application;
 mod builds;
+mod commands;
 mod daemon;
 mod dashboard;
 mod engine;
@@ -26,6 +27,7 @@ mod swarm;
 mod volume_costs;
 mod volumes;
 mod withdrawal;
+mod writes;
 
 use std::fs;
 use std::os::unix::process::CommandExt as _;
@@ -39,23 +41,27 @@ use skep_chaos_tests::{is_root, program};
 type Benchmark = (&'static str, &'static str, fn());
 
 /// The benchmarks that have no figures in a table, and only run when they are named.
-const ON_REQUEST: [&str; 2] = ["packet-paths", "rejoin"];
+const ON_REQUEST: [&str; 3] = ["commands", "packet-paths", "rejoin"];
 
 /// The benchmarks whose figures depend on the version of cgroups. They use v2, as most hosts do.
-const WITH_CGROUP_V2: [&str; 2] = ["full-node", "health-checks"];
+const WITH_CGROUP_V2: [&str; 3] = ["full-node", "health-checks", "scale-up"];
 
 const SNAPSHOT_VARIABLE: &str = "SKEP_SNAPSHOT_INTERVAL";
 
-const BENCHMARKS: [Benchmark; 32] = [
+const BENCHMARKS: [Benchmark; 36] = [
     ("cluster", "one-node", swarm::one_node),
+    ("cluster", "scale-up", swarm::scale_up),
+    ("cluster", "busy-stop", swarm::busy_stop),
     ("cluster", "leader-killed", swarm::leader_killed),
     ("cluster", "leader-cut", swarm::leader_cut),
     ("cluster", "leader-stopped", swarm::clean_stop),
     ("cluster", "lost-node", swarm::lost_node),
-    ("cluster", "writes", swarm::writes),
+    ("cluster", "writes", writes::writes),
+    ("cluster", "slow-writes", writes::slow_writes),
     ("cluster", "rolling-update", swarm::rolling_update),
     ("cluster", "withdrawal", withdrawal::withdrawal),
     ("cluster", "application", application::application),
+    ("cluster", "commands", commands::commands),
     ("cluster", "image-sharing", image_sharing::image_sharing),
     ("one host", "engine", engine::engine),
     ("one host", "health-checks", engine::health_checks),

@@ -91,8 +91,8 @@ fn table(rows: &[Row]) -> String {
         });
         text += &line([
             skep.what.clone(),
-            skep.to_string(),
-            baseline.as_ref().map(|it| format!("{it} ({})", it.subject)).unwrap_or_default(),
+            skep.in_detail(None),
+            baseline.as_ref().map(|it| it.in_detail(Some(&it.subject))).unwrap_or_default(),
             ratio.unwrap_or_default(),
             format!("`{benchmark}`"),
         ]);

@@ -9,14 +9,15 @@ use std::time::Duration;
 use skep_chaos_tests::{Host, LIMIT, TestCluster, wait_until};
 
 use crate::daemon::measures_baselines;
-use crate::results::{SKEP, Unit, record};
+use crate::results::{Contestant, SKEP, Unit, record_in_turns};
 use crate::{cpu_seconds, kilobytes};
 
 /// The name, number of requests, number of connections and further options of each load.
-const LOADS: [(&str, u32, u32, &[&str]); 3] = [
-    ("HTTP/1.1", 100_000, 32, &["--h1"]),
-    ("HTTP/2", 100_000, 8, &["-m", "4"]),
-    ("new connections", 3000, 3000, &["--h1", "-r", "4", "--rate-period", "20ms"]),
+type Load = (&'static str, u32, u32, &'static [&'static str]);
+const LOADS: [Load; 3] = [
+    ("HTTP/1.1", 30_000, 32, &["--h1"]),
+    ("HTTP/2", 30_000, 8, &["-m", "4"]),
+    ("new connections", 1000, 1000, &["--h1", "-r", "4", "--rate-period", "20ms"]),
 ];
 const IDLE_CONNECTIONS: u32 = 900;
 
@@ -71,7 +72,7 @@ pub(crate) fn proxy() {
     assert!(host.exec("sh", &["-c", &format!("cd {dir} && {request}")]).success);
 
     let own = Candidate::find(host, &format!("proxy {dir}/"), 443, format!("/proc/{}/ns/net", host.holder_pid()));
-    own.measure(SKEP);
+    let mut candidates = vec![(SKEP, own)];
     for (name, port, config, arguments) in PEERS.into_iter().filter(|_| measures_baselines()) {
         if !host.exec("sh", &["-c", &format!("command -v {name}")]).success {
             println!("{name} is not installed");
@@ -84,7 +85,18 @@ pub(crate) fn proxy() {
             arguments.replace("@FILE", &file)
         );
         host.spawn("sh", &["-c", &command]);
-        Candidate::find(host, &format!("^{name} .*{file}"), port, netns).measure(name);
+        candidates.push((name, Candidate::find(host, &format!("^{name} .*{file}"), port, netns)));
+    }
+    candidates.iter().for_each(|(name, candidate)| candidate.print_memory(name));
+    for load in LOADS {
+        let contestants = candidates
+            .iter()
+            .map(|(name, it)| -> Contestant<'_> { ((*name).to_owned(), Box::new(move || it.rate(name, load))) });
+        record_in_turns(
+            &format!("requests to a route per CPU second, {}", load.0),
+            Unit::PerSecond,
+            contestants.collect(),
+        );
     }
 }
 
@@ -109,8 +121,7 @@ impl<'a> Candidate<'a> {
             .stdout
     }
 
-    /// Prints the memory use, and records the requests per CPU second for each of [`LOADS`].
-    fn measure(&self, name: &str) {
+    fn print_memory(&self, name: &str) {
         let resident = || kilobytes(std::slice::from_ref(&self.pid), "Rss:");
         let idle = resident();
         // Each client sends one request, and the second after five seconds.
@@ -120,18 +131,16 @@ impl<'a> Candidate<'a> {
             (resident() - idle) / f64::from(IDLE_CONNECTIONS)
         });
         println!("{name}: {:.1} MB when idle, {per_connection:.1} kB per idle connection", idle / 1000.0);
+    }
+
+    /// Returns the requests per CPU second.
+    fn rate(&self, name: &str, (load, requests, connections, options): Load) -> f64 {
         // Skep's daemon writes the log of its proxy.
         let daemon = (name == SKEP).then(|| self.host.daemon_pid().to_string());
-        let cpu_times = || [cpu_seconds(&self.pid), daemon.as_deref().map_or(0.0, cpu_seconds)];
-        for (load, requests, connections, options) in LOADS {
-            let before = cpu_times();
-            let report = self.h2load(requests, connections, options);
-            let after = cpu_times();
-            let [of_proxy, of_log] = [0, 1].map(|index| after[index] - before[index]);
-            println!("{name}, {load}: {of_proxy:.2} s in the proxy, {of_log:.2} s in a daemon");
-            let rate = f64::from(requests) / (of_proxy + of_log);
-            assert!(report.contains(&format!(" {requests} 2xx")), "{name}, {load}: some requests failed\n{report}");
-            record(&format!("requests to a route per CPU second, {load}"), name, rate, Unit::PerSecond);
-        }
+        let cpu_time = || cpu_seconds(&self.pid) + daemon.as_deref().map_or(0.0, cpu_seconds);
+        let before = cpu_time();
+        let report = self.h2load(requests, connections, options);
+        assert!(report.contains(&format!(" {requests} 2xx")), "{name}, {load}: some requests failed\n{report}");
+        f64::from(requests) / (cpu_time() - before)
     }
 }

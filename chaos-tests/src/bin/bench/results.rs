@@ -12,6 +12,11 @@ use skep_chaos_tests::repository;
 pub(crate) const FILE_VARIABLE: &str = "SKEP_BENCH_RESULTS";
 /// The subject of Skep's own figures. Any other subject is a baseline.
 pub(crate) const SKEP: &str = "Skep";
+/// The number of rounds of [`record_in_turns`].
+const ROUNDS: usize = 5;
+
+/// The name of Skep or of a peer, and a function that measures one round.
+pub(crate) type Contestant<'a> = (String, Box<dyn FnMut() -> f64 + 'a>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Unit {
@@ -29,10 +34,22 @@ pub(crate) struct Figure {
     pub(crate) what: String,
     pub(crate) subject: String,
     pub(crate) value: f64,
+    /// The lowest and the highest value, if `value` is the median of several.
+    pub(crate) spread: Option<[f64; 2]>,
     pub(crate) unit: Unit,
 }
 
 impl Figure {
+    /// Formats the value, followed by its spread and `remark` in brackets.
+    pub(crate) fn in_detail(&self, remark: Option<&str>) -> String {
+        let ends = self.spread.map(|ends| ends.map(|value| Self { value, ..self.clone() }));
+        let spread = ends.map(|[lowest, highest]| format!("{lowest} to {highest}"));
+        match Vec::from_iter(spread.as_deref().into_iter().chain(remark)).join("; ") {
+            details if details.is_empty() => self.to_string(),
+            details => format!("{self} ({details})"),
+        }
+    }
+
     /// Returns how many times better this figure is than `baseline`.
     pub(crate) fn advantage_over(&self, baseline: &Self) -> f64 {
         match self.unit {
@@ -67,8 +84,29 @@ pub(crate) fn rounded(value: f64) -> String {
 
 /// Prints a figure, and stores it for the tables.
 pub(crate) fn record(what: &str, subject: &str, value: f64, unit: Unit) {
-    let figure = Figure { what: what.to_owned(), subject: subject.to_owned(), value, unit };
-    println!("{:<90} {figure}", format!("{what}: {subject}"));
+    record_rounds(what, subject, vec![value], unit);
+}
+
+/// Measures all contestants in turn, several times, so that noise on this machine affects them equally.
+pub(crate) fn record_in_turns(what: &str, unit: Unit, mut contestants: Vec<Contestant<'_>>) {
+    let mut values = vec![Vec::new(); contestants.len()];
+    for _ in 0..ROUNDS {
+        for ((_, measure), values) in contestants.iter_mut().zip(&mut values) {
+            values.push(measure());
+        }
+    }
+    for ((subject, _), values) in contestants.iter().zip(values) {
+        record_rounds(what, subject, values, unit);
+    }
+}
+
+/// Records the median and the spread of at least one value.
+fn record_rounds(what: &str, subject: &str, mut values: Vec<f64>, unit: Unit) {
+    values.sort_by(f64::total_cmp);
+    let spread = (values.len() > 1).then(|| [values[0], values[values.len() - 1]]);
+    let figure =
+        Figure { what: what.to_owned(), subject: subject.to_owned(), value: values[values.len() / 2], spread, unit };
+    println!("{:<90} {}", format!("{what}: {subject}"), figure.in_detail(None));
     if let Some(path) = std::env::var_os(FILE_VARIABLE) {
         let line = serde_json::to_string(&figure).expect("a figure is JSON");
         let file = fs::OpenOptions::new().create(true).append(true).open(path);
@@ -80,11 +118,8 @@ pub(crate) fn record_time(what: &str, subject: &str, time: Duration) {
     record(what, subject, time.as_secs_f64(), Unit::Seconds);
 }
 
-/// Records the median of at least one time, and prints the worst.
-pub(crate) fn record_median(what: &str, subject: &str, mut times: Vec<Duration>) {
-    times.sort();
-    record_time(what, subject, times[times.len() / 2]);
-    println!("  worst of {}: {:.1?}", times.len(), times[times.len() - 1]);
+pub(crate) fn record_median(what: &str, subject: &str, times: Vec<Duration>) {
+    record_rounds(what, subject, times.iter().map(Duration::as_secs_f64).collect(), Unit::Seconds);
 }
 
 /// Returns the file with the figures of a benchmark that has completed.

@@ -1,4 +1,4 @@
-//! Compares Skep's store with etcd and Nomad. Each runs with its defaults on three hosts, and gets the same client.
+//! The peers of Skep's store: etcd and Nomad. Each runs with its defaults on three hosts.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -9,64 +9,24 @@ use skep_chaos_tests::{ApiClient, Host, LIMIT, TestCluster, repository, wait_for
 use tonic::codegen::http::uri::PathAndQuery;
 
 use crate::daemon::measures_baselines;
-use crate::results::{Unit, record, record_median};
+use crate::results::record_median;
 
 /// The 16 bytes that each write stores, in Base64.
 pub(crate) const VALUE: &str = "c2l4dGVlbiBieXRlcy4u";
-const CLIENTS: [usize; 2] = [1, 64];
-const ROUNDS: usize = 3;
-const ROUND_DURATION: Duration = Duration::from_secs(3);
 const FAILOVERS: usize = 5;
 /// How long a client waits for a write during an election. Both peers hold a request back for seconds, even if they
 /// have a new leader sooner.
 const ELECTION_WRITE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Records the writes per second for each number of [`CLIENTS`]. `connect` returns a function that writes a new key.
-pub(crate) fn record_writes<W: FnMut(&str) + Send>(subject: &str, connect: impl Fn() -> W) {
-    for clients in CLIENTS {
-        let mut writers: Vec<W> = (0..clients).map(|_| connect()).collect();
-        let mut rates: Vec<f64> = (0..ROUNDS).map(|_| write_rate(&mut writers)).collect();
-        rates.sort_by(f64::total_cmp);
-        record(&format!("writes per second, {clients} at a time"), subject, rates[ROUNDS / 2], Unit::PerSecond);
-    }
-}
-
-fn write_rate(writers: &mut [impl FnMut(&str) + Send]) -> f64 {
-    let start = Instant::now();
-    let written: usize = std::thread::scope(|scope| {
-        let mut threads = Vec::new();
-        for write in writers {
-            let keys = std::iter::repeat_with(new_key).take_while(|_| start.elapsed() < ROUND_DURATION);
-            threads.push(scope.spawn(move || keys.map(|key| write(&key)).count()));
-        }
-        threads.into_iter().map(|thread| thread.join().expect("no writer panics")).sum()
-    });
-    written as f64 / start.elapsed().as_secs_f64()
-}
-
-fn new_key() -> String {
+pub(crate) fn new_key() -> String {
     format!("{:016x}", rand::random::<u64>())
-}
-
-/// Measures the writes of the peers. [`crate::swarm::writes`] does the same for Skep and Docker.
-pub(crate) fn writes_of_peers() {
-    for peer in Peer::installed() {
-        let cluster = peer.start_cluster();
-        let leader = peer.leader(&cluster);
-        record_writes(&peer.name(), || {
-            let mut api = peer.connect(leader, LIMIT).expect("the leader runs");
-            move |key: &str| assert!(peer.write(&mut api, key), "{peer:?} has refused a write")
-        });
-        if peer == Peer::Etcd {
-            record_writes(&format!("{}, over gRPC", peer.name()), || grpc_writer(leader));
-        }
-    }
 }
 
 /// Measures the time from a kill of the leader, or else from the loss of its link, until another server accepts a write.
 pub(crate) fn failover_of_peers(what: &str, kills: bool) {
     for peer in Peer::installed() {
-        let cluster = peer.start_cluster();
+        let cluster = TestCluster::new(3);
+        peer.start_cluster(&cluster);
         let mut times = Vec::new();
         for _ in 0..FAILOVERS {
             let lost = peer.leader(&cluster);
@@ -94,14 +54,14 @@ pub(crate) fn failover_of_peers(what: &str, kills: bool) {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Peer {
+pub(crate) enum Peer {
     Etcd,
     Nomad,
 }
 
 impl Peer {
     /// Returns the peers to measure. Nomad is missing on a machine without micromamba.
-    fn installed() -> impl Iterator<Item = Self> {
+    pub(crate) fn installed() -> impl Iterator<Item = Self> {
         [Self::Etcd, Self::Nomad].into_iter().filter(|peer| measures_baselines() && peer.program().exists())
     }
 
@@ -112,7 +72,7 @@ impl Peer {
         })
     }
 
-    fn name(self) -> String {
+    pub(crate) fn name(self) -> String {
         let output = Command::new(self.program()).arg("--version").output().expect("the program runs");
         // The text begins with "etcd Version: 3.5.16" or "Nomad v1.11.3".
         let text = String::from_utf8_lossy(&output.stdout);
@@ -120,11 +80,9 @@ impl Peer {
         format!("{} {}.{}", text.split(' ').next().unwrap_or_default(), numbers[0], numbers[1])
     }
 
-    fn start_cluster(self) -> TestCluster {
-        let cluster = TestCluster::new(3);
+    pub(crate) fn start_cluster(self, cluster: &TestCluster) {
         cluster.hosts().for_each(|host| self.start(host));
         cluster.hosts().for_each(|host| self.await_write(host));
-        cluster
     }
 
     fn start(self, host: &Host) {
@@ -143,7 +101,7 @@ impl Peer {
         host.spawn(&self.program().display().to_string(), &args.split(' ').collect::<Vec<_>>());
     }
 
-    fn data(host: &Host) -> String {
+    pub(crate) fn data(host: &Host) -> String {
         host.dir().join("peer").display().to_string()
     }
 
@@ -152,13 +110,13 @@ impl Peer {
         assert!(status.is_ok_and(|status| status.success()), "the leader was not running");
     }
 
-    fn connect(self, host: &Host, timeout: Duration) -> std::io::Result<ApiClient> {
+    pub(crate) fn connect(self, host: &Host, timeout: Duration) -> std::io::Result<ApiClient> {
         let port = if self == Self::Etcd { 2379 } else { 4646 };
         host.within_network(|| ApiClient::connect_tcp((host.addr(), port), timeout))
     }
 
     /// Returns whether the write has succeeded.
-    fn write(self, api: &mut ApiClient, key: &str) -> bool {
+    pub(crate) fn write(self, api: &mut ApiClient, key: &str) -> bool {
         let response = match self {
             // The key must be Base64, which 16 hexadecimal digits are.
             Self::Etcd => api.post("/v3/kv/put", &json!({"key": key, "value": VALUE})),
@@ -174,7 +132,7 @@ impl Peer {
         });
     }
 
-    fn leader(self, cluster: &TestCluster) -> &Host {
+    pub(crate) fn leader(self, cluster: &TestCluster) -> &Host {
         let is_leader = |host: &Host| -> std::io::Result<bool> {
             let mut api = self.connect(host, LIMIT)?;
             Ok(match self {
@@ -201,7 +159,7 @@ struct PutRequest {
 }
 
 /// Returns a function that writes a key through etcd's own protocol.
-fn grpc_writer(host: &Host) -> impl FnMut(&str) + Send + use<> {
+pub(crate) fn grpc_writer(host: &Host) -> impl FnMut(&str) + Send + use<> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime starts");
     let endpoint = tonic::transport::Endpoint::new(format!("http://{}:2379", host.addr())).expect("a valid address");
     let channel = host.within_network(|| runtime.block_on(endpoint.connect())).expect("the leader runs");

@@ -2,11 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use serde_json::json;
 use skep_chaos_tests::{LIMIT, TestCluster, wait_until};
 
 use crate::daemon::{Daemon, Implementation, await_nodes, form_swarm, leader};
-use crate::results::{SKEP, Unit, record, record_median, record_time};
+use crate::results::{Contestant, SKEP, Unit, record, record_in_turns, record_median};
 use crate::{kilobytes, memory, report, stores};
 
 /// Returns the number of trials. Docker gets only 3, because it needs about a minute for each
@@ -19,7 +18,7 @@ const fn trials(implementation: Implementation, for_skep: usize) -> usize {
 }
 
 pub(crate) const SERVICE_START: &str = "create a service, until its task runs";
-pub(crate) const SCALE_UP: &str = "scale from 1 to 100 tasks on one node";
+pub(crate) const SCALE_UP: &str = "scale from 1 to 100 tasks on one node, with cgroup v2";
 pub(crate) const IDLE_MEMORY: &str = "memory of an idle manager";
 pub(crate) const LEADER_KILLED: &str = "first write after the leader of three is killed";
 pub(crate) const LOST_NODE: &str = "tasks of a disconnected node run again";
@@ -56,10 +55,8 @@ pub(crate) fn one_node() {
         record_median(SERVICE_START, daemon.name, times);
     }
     for daemon in &daemons {
-        let start = Instant::now();
         daemon.run(&["service", "scale", "-d", "one0=100"]);
         daemon.await_replicas("one0", 100);
-        record_time(SCALE_UP, daemon.name, start.elapsed());
         let shims = daemon.shim_pids();
         // The shims share their program, so each counts with its proportional share.
         let per_shim = 1e3 * kilobytes(&shims, "Pss:") / shims.len() as f64;
@@ -72,8 +69,68 @@ pub(crate) fn one_node() {
     }
 }
 
+pub(crate) fn scale_up() {
+    let clusters = Vec::from_iter(Implementation::all().into_iter().map(|it| (TestCluster::new(1), it)));
+    let daemons = Vec::from_iter(clusters.iter().flat_map(|(cluster, it)| swarm(cluster, *it, 1)));
+    let contestants = daemons.iter().map(|daemon| -> Contestant<'_> {
+        create_sleeper(daemon);
+        let round = || {
+            let time = scale(daemon, 100);
+            scale(daemon, 1);
+            // The stopped containers are still being removed.
+            wait_until("one container is left", LIMIT * 4, || {
+                let all = daemon.get("/v1.41/containers/json?all=true").unwrap_or_default();
+                (all.as_array().is_some_and(|all| all.len() == 1), String::new())
+            });
+            time
+        };
+        (daemon.name.to_owned(), Box::new(round))
+    });
+    record_in_turns(SCALE_UP, Unit::Seconds, contestants.collect());
+}
+
+/// Measures the stop of a task while a database on the same disk has much unwritten data.
+pub(crate) fn busy_stop() {
+    let cluster = TestCluster::new(1);
+    let daemon = &swarm(&cluster, Implementation::Skep, 1)[0];
+    let host = daemon.host;
+    host.import_postgres();
+    host.ok(&["run", "-d", "--name", "db", "-v", "db:/data", "postgres"]);
+    host.ok(&["exec", "db", "sh", "-c", "until pg_isready; do sleep 0.1; done; pgbench -iq -s 30"]);
+    create_sleeper(daemon);
+    let stop = |work: &[&str]| {
+        scale(daemon, 1);
+        nix::unistd::sync();
+        std::thread::scope(|scope| {
+            scope.spawn(|| host.inside("db", work));
+            std::thread::sleep(Duration::from_secs(5));
+            scale(daemon, 0)
+        })
+    };
+    let contestants: Vec<Contestant<'_>> = vec![
+        (SKEP.to_owned(), Box::new(|| stop(&["pgbench", "-n", "-c", "4", "-T", "7"]))),
+        ("Skep on an idle node".to_owned(), Box::new(|| stop(&["true"]))),
+    ];
+    record_in_turns("stop a task next to a busy PostgreSQL", Unit::Seconds, contestants);
+}
+
+/// Creates the service `sleeper`, whose tasks stop at once.
+fn create_sleeper(daemon: &Daemon<'_>) {
+    let create = ["service", "create", "-d", "--no-resolve-image", "--stop-signal", "KILL", "--name", "sleeper"];
+    daemon.run(&[&create[..], &SLEEPER].concat());
+    daemon.await_replicas("sleeper", 1);
+}
+
+/// Returns the seconds until `sleeper` has this number of running tasks.
+fn scale(daemon: &Daemon<'_>, replicas: u64) -> f64 {
+    let start = Instant::now();
+    daemon.run(&["service", "scale", "-d", &format!("sleeper={replicas}")]);
+    daemon.await_replicas("sleeper", replicas);
+    start.elapsed().as_secs_f64()
+}
+
 /// Starts either Skep or dockerd on all hosts, and joins the hosts into a swarm.
-fn swarm(cluster: &TestCluster, implementation: Implementation, managers: usize) -> Vec<Daemon<'_>> {
+pub(crate) fn swarm(cluster: &TestCluster, implementation: Implementation, managers: usize) -> Vec<Daemon<'_>> {
     let daemons: Vec<Daemon<'_>> = cluster.hosts().map(|host| Daemon::new(host, implementation)).collect();
     for daemon in &daemons {
         daemon.start();
@@ -189,23 +246,6 @@ pub(crate) fn lost_node() {
         }
         record_median(LOST_NODE, implementation.name(), times);
     }
-}
-
-/// Measures durable writes per second. For Skep and Docker, a write creates a config.
-pub(crate) fn writes() {
-    for implementation in Implementation::all() {
-        let cluster = TestCluster::new(3);
-        let daemons = swarm(&cluster, implementation, 3);
-        let leader = &daemons[leader(&daemons)];
-        stores::record_writes(implementation.name(), || {
-            let mut api = leader.api();
-            move |name: &str| {
-                let response = api.post("/v1.41/configs/create", &json!({"Name": name, "Data": stores::VALUE}));
-                assert_eq!(response.expect("the daemon responds").status, 201);
-            }
-        });
-    }
-    stores::writes_of_peers();
 }
 
 /// Measures the command that updates a web server, one task at a time. It includes the last task's monitoring window of 5 s.
