@@ -13,6 +13,9 @@ use crate::machine::Raft;
 use crate::pacemaker::SharedTimers;
 use crate::raft_types::RaftId;
 
+/// The pause after a change of openraft's metrics that left the leader as it was. They change several times for each write.
+const CHECK_INTERVAL: Duration = Duration::from_millis(5);
+
 /// The current leader, as known to this manager.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Leadership {
@@ -62,11 +65,15 @@ pub(crate) fn follow_leadership(
                 };
                 (is_leading, now)
             };
-            sender.send_if_modified(|before| {
+            let has_leader = now.leader.is_some();
+            let has_changed = sender.send_if_modified(|before| {
                 let changed = *before != now;
                 *before = now;
                 changed
             });
+            if has_leader && !has_changed {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+            }
             // A leader that receives no replies sees no change in the metrics. It therefore also
             // wakes up regularly to notice that it has lost its quorum.
             let interval = if is_leading { timeout / 4 } else { Duration::MAX };

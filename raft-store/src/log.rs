@@ -220,7 +220,7 @@ fn intersection(all: Range<u64>, wanted: impl RangeBounds<u64>) -> Range<u64> {
 }
 
 /// Returns the size of an entry's transaction in bytes.
-fn proposal_len(entry: &Entry) -> usize {
+pub(crate) fn proposal_len(entry: &Entry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(proposal) => proposal.0.len(),
         EntryPayload::Blank | EntryPayload::Membership(_) => 0,

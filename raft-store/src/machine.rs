@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use futures::{Stream, TryStreamExt as _};
+use futures::{Stream, StreamExt as _};
 use openraft::storage::{EntryResponder, RaftLogStorage as _, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{BasicNode, EntryPayload, Membership, OptionalSend, RaftLogReader as _};
 use skep_model::Object;
@@ -14,7 +14,7 @@ use skep_model::encoding::{self, ListEncoder};
 use skep_tables::{Commit, Tables, Transaction, TransactionError};
 use tokio::sync::{broadcast, watch};
 
-use crate::log::LogStore;
+use crate::log::{LogStore, proposal_len};
 use crate::raft_types::{LogId, Proposal, RaftId, Snapshot, SnapshotMeta, SnapshotParts, StoredMembership, TypeConfig};
 use crate::threads::blocking;
 
@@ -23,8 +23,11 @@ use crate::threads::blocking;
 const COMMIT_QUEUE_LEN: usize = 4096;
 /// Approximate size of a snapshot part in bytes.
 const PART_LEN: usize = 1 << 20;
-/// Size in bytes from which applying an entry takes more than about a millisecond.
-const LARGE_ENTRY_LEN: usize = 64 << 10;
+/// Size in bytes from which applying entries takes more than about a millisecond.
+const LARGE_BATCH_LEN: usize = 64 << 10;
+/// Maximum number of entries that are published together. After each publication, the next change of a table has to
+/// copy a path of its tree.
+const BATCH_LEN_MAX: usize = 64;
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
@@ -40,12 +43,12 @@ impl PublishedState {
         Self { tables: ArcSwap::default(), commits: broadcast::channel(COMMIT_QUEUE_LEN).0, index: watch::channel(0).0 }
     }
 
-    /// Makes `tables` the state that readers see, and then sends `commit`, if any, to the watchers.
-    fn publish(&self, tables: Tables, commit: Option<Commit>) {
+    /// Makes `tables` the state that readers see, and then sends `commits` to the watchers.
+    fn publish(&self, tables: Tables, commits: impl IntoIterator<Item = Commit>) {
         let index = tables.index;
         self.tables.store(Arc::new(tables));
         self.index.send_replace(index);
-        if let Some(commit) = commit {
+        for commit in commits {
             // Ignore a send error: it only means that there are no watchers.
             drop(self.commits.send(Arc::new(commit)));
         }
@@ -132,9 +135,27 @@ impl StateMachine {
         Ok(())
     }
 
-    fn apply_without_delaying_others(&mut self, index: u64, proposal: &Proposal) -> Result<Commit, TransactionError> {
-        let mut apply = || apply_proposal(&mut self.tables, index, proposal);
-        if proposal.0.len() < LARGE_ENTRY_LEN { apply() } else { crate::compute(apply) }
+    /// Applies and publishes entries. Only then does it answer their proposers, who must be able to read their writes.
+    fn apply_batch(&mut self, batch: Vec<EntryResponder<TypeConfig>>) {
+        let (mut commits, mut answers) = (Vec::new(), Vec::new());
+        for (entry, responder) in batch {
+            let index = entry.log_id.index;
+            let outcome = match entry.payload {
+                EntryPayload::Blank => Ok(()),
+                EntryPayload::Normal(proposal) => {
+                    apply_proposal(&mut self.tables, index, &proposal).map(|commit| commits.push(commit))
+                }
+                EntryPayload::Membership(membership) => {
+                    self.membership = StoredMembership::new(Some(entry.log_id), membership);
+                    Ok(())
+                }
+            };
+            self.applied = Some(entry.log_id);
+            self.tables.index = index;
+            answers.extend(responder.map(|responder| (responder, outcome.map(|()| index))));
+        }
+        self.published.publish(self.tables.clone(), commits);
+        answers.into_iter().for_each(|(responder, outcome)| responder.send(outcome));
     }
 }
 
@@ -158,29 +179,15 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok((self.applied, self.membership.clone()))
     }
 
-    async fn apply<Strm>(&mut self, mut entries: Strm) -> io::Result<()>
+    async fn apply<Strm>(&mut self, entries: Strm) -> io::Result<()>
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        while let Some((entry, responder)) = entries.try_next().await? {
-            let index = entry.log_id.index;
-            let (commit, outcome) = match entry.payload {
-                EntryPayload::Blank => (None, Ok(index)),
-                EntryPayload::Normal(proposal) => match self.apply_without_delaying_others(index, &proposal) {
-                    Ok(commit) => (Some(commit), Ok(index)),
-                    Err(rejection) => (None, Err(rejection)),
-                },
-                EntryPayload::Membership(membership) => {
-                    self.membership = StoredMembership::new(Some(entry.log_id), membership);
-                    (None, Ok(index))
-                }
-            };
-            self.applied = Some(entry.log_id);
-            self.tables.index = index;
-            self.published.publish(self.tables.clone(), commit);
-            if let Some(responder) = responder {
-                responder.send(outcome);
-            }
+        let mut batches = entries.ready_chunks(BATCH_LEN_MAX);
+        while let Some(batch) = batches.next().await {
+            let batch = batch.into_iter().collect::<io::Result<Vec<_>>>()?;
+            let len: usize = batch.iter().map(|(entry, _)| proposal_len(entry)).sum();
+            if len < LARGE_BATCH_LEN { self.apply_batch(batch) } else { crate::compute(|| self.apply_batch(batch)) }
         }
         Ok(())
     }

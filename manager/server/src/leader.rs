@@ -42,6 +42,9 @@ const CONDITION_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between the steps of a reboot. Some conditions, such as the answers of managers, do not change the store.
 const REBOOT_INTERVAL: Duration = Duration::from_millis(200);
 
+/// The pause of the orchestrator after two plans that had nothing to do. Most writes do not concern it.
+const IDLE_PLAN_INTERVAL: Duration = Duration::from_millis(5);
+
 /// The leader's clients for services outside of the cluster.
 #[derive(Clone)]
 pub struct ExternalClients {
@@ -174,25 +177,37 @@ async fn reboot_nodes(store: &Store) -> Result<Next, ControlError> {
     Ok(Next::After(REBOOT_INTERVAL))
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LastPlan {
+    Empty,
+    Written,
+    Rejected,
+}
+
 /// Runs the orchestrator after each change of the store, and at the time that it has requested in its last plan.
 async fn orchestrate(runner: Runner, store: Store, verifies_plans: bool) {
     let make_plan = if verifies_plans { Planner::plan_and_verify } else { Planner::plan };
-    // The planner, and whether the store has rejected its last plan. The lock only lets the closure change them.
-    let state = Mutex::new((Planner::default(), false));
+    // The lock only lets the closure change the state.
+    let state = Mutex::new((Planner::default(), LastPlan::Written));
     let round = || async {
-        let (planner, was_rejected) = &mut *state.lock().await;
+        let (planner, last) = &mut *state.lock().await;
+        let previous = std::mem::replace(last, LastPlan::Written);
         // After a conflict, make the other writers wait. Otherwise, a worker that keeps changing the
         // status of one task could make every plan fail, for all services.
-        let _paused = if std::mem::take(was_rejected) { Some(store.pause_updates().await) } else { None };
+        let _paused = if previous == LastPlan::Rejected { Some(store.pause_updates().await) } else { None };
         // After a panic, the next round begins with a new planner, which plans all services.
         let mut in_use = std::mem::take(planner);
         let plan = skep_raft_store::compute(|| make_plan(&mut in_use, &store.view(), now(), &mut TaskId::random));
         *planner = in_use;
         if plan.transaction.is_empty() {
+            *last = LastPlan::Empty;
+            if previous == LastPlan::Empty {
+                tokio::time::sleep(IDLE_PLAN_INTERVAL).await;
+            }
             return Ok(Next::FirstChange(plan.next_run));
         }
         let written = write(&store, plan.transaction).await;
-        *was_rejected = written.is_err();
+        *last = if written.is_ok() { LastPlan::Written } else { LastPlan::Rejected };
         written.map(|()| Next::Now).map_err(ControlError::invalid)
     };
     runner.run("tasks and volumes", round).await;
