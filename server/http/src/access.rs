@@ -15,7 +15,7 @@ mod redaction;
 pub mod rules;
 pub mod sessions;
 
-use axum::body::{Body, Bytes};
+use axum::body::Body;
 use axum::extract::{FromRequestParts as _, MatchedPath, RawPathParams, Request};
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
@@ -26,13 +26,29 @@ use hyper::body::Body as _;
 use peer::Peer;
 pub use redaction::EventFilter;
 use redaction::LimitedClient;
+use serde_json::Value;
 
 use skep_model::history::{EventKind, HistoryEvent};
 use skep_model::user::Role;
 
 use crate::caller::{Caller, Identity};
+use crate::json::{JsonText as _, ParsedBody};
 pub(crate) use crate::state::execs::ExecOwners;
 use crate::{ApiError, BODY_LEN_MAX, State};
+
+/// The ends of the paths whose subject is in the body.
+const NAMED_BY_BODY: [&str; 10] = [
+    "/alerts",
+    "/create",
+    "/down",
+    "/up",
+    "/users",
+    "/v1/reboots",
+    "/volume-acceptances",
+    "/volume-failovers",
+    "/volume-recoveries",
+    "/volume-removals",
+];
 
 /// The parts of a request that decide whether it is allowed, and how it is recorded.
 struct Call {
@@ -41,8 +57,8 @@ struct Call {
     route: String,
     /// The values of the pattern's parameters, decoded.
     params: Vec<String>,
-    /// The body, if it describes a command or a new object.
-    body: Option<Bytes>,
+    /// The reason why [`body`](Self::body) is missing although it was read.
+    body_error: Option<String>,
 }
 
 impl Call {
@@ -52,20 +68,28 @@ impl Call {
         let route = head.extensions.get::<MatchedPath>().map(|path| path.as_str().to_owned()).unwrap_or_default();
         let params = RawPathParams::from_request_parts(&mut head, &()).await;
         let params = params.iter().flatten().map(|(_, value)| value.to_owned()).collect();
-        (Self { head, route, params, body: None }, body)
+        (Self { head, route, params, body_error: None }, body)
     }
 
-    /// Returns the call, and the body that the handler still has to read.
+    /// Returns the call, and the body that the handler still has to read. Parses a body that describes a command or a
+    /// new object.
     async fn read(request: Request) -> Result<(Self, Body), ApiError> {
-        let (call, body) = Self::read_head(request).await;
+        let (mut call, body) = Self::read_head(request).await;
         let path = call.head.uri.path();
-        let is_named =
-            ["/create", "/users", "/alerts", "/volume-removals", "/up", "/down"].iter().any(|end| path.ends_with(end));
+        let is_named = NAMED_BY_BODY.iter().any(|end| path.ends_with(end));
         if !(path.ends_with("/exec") || path.ends_with("/run") || is_named && !path.contains("/images/")) {
             return Ok((call, body));
         }
         let bytes = axum::body::to_bytes(body, BODY_LEN_MAX).await.map_err(ApiError::bad_request)?;
-        Ok((Self { body: Some(bytes.clone()), ..call }, bytes.into()))
+        match bytes.to_value() {
+            Ok(value) => drop(call.head.extensions.insert(ParsedBody(value))),
+            Err(error) => call.body_error = Some(error.to_string()),
+        }
+        Ok((call, bytes.into()))
+    }
+
+    fn body(&self) -> Option<&Value> {
+        self.head.extensions.get().map(|ParsedBody(value)| value)
     }
 
     fn param(&self) -> &str {

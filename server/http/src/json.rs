@@ -1,6 +1,6 @@
 //! Parsing of JSON request bodies.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use axum::body::Bytes;
 use axum::extract::{FromRequest, Request};
@@ -8,7 +8,8 @@ use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
-use skep_api_types::json::{ReadError, VALUES_MAX, has_too_many_values, read};
+use serde_json::Value;
+use skep_api_types::json::{ReadError, VALUES_MAX, from_value, has_too_many_values};
 use skep_model::ServiceSpec;
 use skep_model::container::SeccompOptions;
 use skep_model::expansion::TemplateContext;
@@ -19,25 +20,52 @@ use crate::predefined_networks::predefined_name;
 
 /// A request body with the content type JSON, or without a content type.
 #[derive(Debug)]
-pub struct JsonBody(Bytes);
+pub struct JsonBody {
+    text: Bytes,
+    parsed: Mutex<Option<ParsedBody>>,
+}
+
+/// The extension of a request whose body the check of access has already parsed.
+#[derive(Clone, Debug)]
+pub(crate) struct ParsedBody(pub(crate) Value);
 
 impl std::ops::Deref for JsonBody {
     type Target = Bytes;
 
     fn deref(&self) -> &Bytes {
-        &self.0
+        &self.text
+    }
+}
+
+/// A source of a JSON value.
+pub trait JsonText {
+    /// Returns the value. An empty text is the same as `{}`.
+    fn to_value(&self) -> Result<Value, ApiError>;
+}
+
+impl JsonText for JsonBody {
+    fn to_value(&self) -> Result<Value, ApiError> {
+        let parsed = self.parsed.lock().ok().and_then(|mut parsed| parsed.take());
+        parsed.map_or_else(|| parse_value(&self.text), |ParsedBody(value)| Ok(value))
+    }
+}
+
+impl<T: AsRef<[u8]> + ?Sized> JsonText for T {
+    fn to_value(&self) -> Result<Value, ApiError> {
+        parse_value(self.as_ref())
     }
 }
 
 impl<S: Send + Sync> FromRequest<S> for JsonBody {
     type Rejection = Response;
 
-    async fn from_request(request: Request, state: &S) -> Result<Self, Response> {
+    async fn from_request(mut request: Request, state: &S) -> Result<Self, Response> {
         let kind = require_json(request.headers());
+        let parsed = Mutex::new(request.extensions_mut().remove());
         let bytes = Bytes::from_request(request, state).await.map_err(IntoResponse::into_response)?;
         match kind {
             Err(error) if !bytes.is_empty() => Err(error.into_response()),
-            _ => Ok(Self(bytes)),
+            _ => Ok(Self { text: bytes, parsed }),
         }
     }
 }
@@ -56,7 +84,15 @@ pub fn require_json(headers: &HeaderMap) -> Result<(), ApiError> {
 }
 
 /// Parses a request body. An empty one is the same as `{}`.
-pub fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
+pub fn parse<T: DeserializeOwned>(body: &(impl JsonText + ?Sized)) -> Result<T, ApiError> {
+    convert(body.to_value()?)
+}
+
+pub(crate) fn convert<T: DeserializeOwned>(value: Value) -> Result<T, ApiError> {
+    from_value(value).map_err(|error| ApiError::bad_request(format!("invalid request: {error}")))
+}
+
+fn parse_value(body: &[u8]) -> Result<Value, ApiError> {
     if has_nul(body) {
         return Err(ApiError::bad_request(
             "the request contains a NUL character, which is not allowed in names, paths and arguments",
@@ -65,11 +101,10 @@ pub fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
     if has_too_many_values(body) {
         return Err(ApiError::bad_request(format!("the request has more than {VALUES_MAX} JSON values")));
     }
-    read(if body.is_empty() { b"{}" } else { body }).map_err(|error| match error {
-        ReadError::Syntax(error) => ApiError::bad_request(format!("invalid JSON in the request's body: {error}")),
-        ReadError::Trailing => ApiError::bad_request(error),
-        ReadError::Mismatch(error) => ApiError::bad_request(format!("invalid request: {error}")),
-    })
+    let mut values = serde_json::Deserializer::from_slice(if body.is_empty() { b"{}" } else { body });
+    let value = Value::deserialize(&mut values)
+        .map_err(|error| ApiError::bad_request(format!("invalid JSON in the request's body: {error}")))?;
+    values.end().map(|()| value).map_err(|_| ApiError::bad_request(ReadError::Trailing))
 }
 
 /// Returns whether a JSON text contains a NUL character, which can only be written as `\u0000`.
@@ -116,8 +151,12 @@ struct OtherPrivileges {
 }
 
 /// Parses and validates a service's spec.
-pub fn parse_service(body: &[u8]) -> Result<ServiceSpec, ApiError> {
-    let OtherSettings { networks, task_template: others } = parse(body)?;
+pub fn parse_service(body: &(impl JsonText + ?Sized)) -> Result<ServiceSpec, ApiError> {
+    convert_service(body.to_value()?)
+}
+
+fn convert_service(value: Value) -> Result<ServiceSpec, ApiError> {
+    let OtherSettings { networks, task_template: others } = convert(value.clone())?;
     for (setting, what) in [
         (others.plugin_spec, "a plugin as a service"),
         (others.network_attachment_spec, "an attachment as a service"),
@@ -127,7 +166,7 @@ pub fn parse_service(body: &[u8]) -> Result<ServiceSpec, ApiError> {
             return Err(ApiError::unsupported(format!("{what} is not supported yet")));
         }
     }
-    let mut spec: ServiceSpec = parse(body)?;
+    let mut spec: ServiceSpec = convert(value)?;
     let template = Arc::make_mut(&mut spec.task_template);
     if template.networks.is_empty() {
         template.networks = networks;

@@ -7,11 +7,12 @@ use axum::body::Body;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use serde::Deserialize;
+use serde_json::Value;
 use skep_api_types::team::{AuditEntry, AuditLog};
 use skep_model::{ObjectKey, ServiceId, Timestamp, escape, with_causes};
 
 use super::Call;
-use crate::json::parse;
+use crate::json::convert;
 use crate::query::Query;
 use crate::stream::json_line;
 use crate::{ApiError, DaemonState, State, node_calls};
@@ -97,7 +98,7 @@ pub(super) async fn describe(state: &DaemonState, call: &Call) -> Option<String>
     for param in &call.params {
         words.push(name_of(state, param).await);
     }
-    words.extend(call.body.as_ref().and_then(|body| subject(path, body)));
+    words.extend(call.body().and_then(|body| subject(path, body)));
     let pairs = call.head.uri.query().unwrap_or_default().split('&').filter_map(|pair| pair.split_once('='));
     let named =
         pairs.filter(|(key, value)| matches!(*key, "name" | "fromImage" | "t" | "path" | "port") && !value.is_empty());
@@ -131,25 +132,28 @@ pub(super) async fn history_subject(state: &DaemonState, call: &Call) -> Option<
     Some(format!("{:.100}", find_application().unwrap_or_default()))
 }
 
-fn subject(path: &str, body: &[u8]) -> Option<String> {
+fn subject(path: &str, body: &Value) -> Option<String> {
     if path.ends_with("/exec") {
-        return Some(format!("-- {}", parse::<skep_api_types::exec::ExecConfig>(body).ok()?.cmd.join(" ")));
+        return Some(format!("-- {}", convert::<skep_api_types::exec::ExecConfig>(body.clone()).ok()?.cmd.join(" ")));
     } else if path.ends_with("/run") {
-        let CommandLine { entrypoint, args } = parse(body).ok()?;
+        let CommandLine { entrypoint, args } = convert(body.clone()).ok()?;
         return Some(format!("-- {}", [entrypoint, args].concat().join(" ")));
     } else if path.ends_with("/volume-recoveries") || path.ends_with("/volume-acceptances") {
-        let request = parse::<skep_api_types::managed_volume::RecoverRequest>(body).ok()?;
+        let request = convert::<skep_api_types::managed_volume::RecoverRequest>(body.clone()).ok()?;
         return Some([request.volumes.join(" "), request.id].join(" ").trim().to_owned());
     } else if path.ends_with("/v1/reboots") {
-        let skep_api_types::node::RebootRequest { nodes, all, options } = parse(body).ok()?;
+        let skep_api_types::node::RebootRequest { nodes, all, options } = convert(body.clone()).ok()?;
         let nodes = if all { "--all".to_owned() } else { nodes.join(" ") };
         return Some(if options.command.is_empty() { nodes } else { format!("{nodes} -- {}", options.command) });
     } else if path.ends_with("/volume-failovers") {
-        return Some(parse::<skep_api_types::managed_volume::FailoverRequest>(body).ok()?.volumes.join(" "));
+        return Some(convert::<skep_api_types::managed_volume::FailoverRequest>(body.clone()).ok()?.volumes.join(" "));
     } else if path.ends_with("/volume-removals") {
-        return Some(parse::<skep_api_types::managed_volume::RemoveRequest>(body).ok()?.volumes.join(" "));
+        return Some(convert::<skep_api_types::managed_volume::RemoveRequest>(body.clone()).ok()?.volumes.join(" "));
     }
-    parse::<Subject>(body).ok().map(|subject| subject.name).filter(|name| !name.is_empty())
+    // The rest of the body may be large.
+    let names = body.as_object()?.iter().filter(|(key, _)| key.eq_ignore_ascii_case("name"));
+    let names = names.map(|(key, value)| (key.clone(), value.clone())).collect();
+    convert::<Subject>(Value::Object(names)).ok().map(|subject| subject.name).filter(|name| !name.is_empty())
 }
 
 /// Replaces the ID of a cluster object with its name, which is still known after its removal.
@@ -247,7 +251,7 @@ mod tests {
     #[test]
     fn command_is_recorded_however_its_field_is_spelled() {
         for body in [r#"{"Cmd":["id","-u"]}"#, r#"{"cmd":["id","-u"]}"#, r#"{"Name":"ls","CMD":["id","-u"]}"#] {
-            assert_eq!(subject("/containers/db/exec", body.as_bytes()).as_deref(), Some("-- id -u"), "{body}");
+            assert_eq!(subject("/containers/db/exec", &body.parse().unwrap()).as_deref(), Some("-- id -u"), "{body}");
         }
     }
 }

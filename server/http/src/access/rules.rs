@@ -17,7 +17,7 @@ use super::Call;
 use super::redaction::LimitedClient;
 pub use super::redaction::Redaction;
 use crate::filters::Filters;
-use crate::json::parse;
+use crate::json::convert;
 use crate::query::{Query, is_on};
 use crate::{ApiError, DaemonState, State};
 
@@ -237,7 +237,10 @@ fn check_task(tables: &Tables, user: &User, call: &Call) -> Result<(), String> {
         name.rsplit_once('.').and_then(|(_, id)| tables.tasks.get(id.parse().ok()?)).filter(|it| it.name() == name);
     let task = task.ok_or_else(|| format!("{name} is not a task of your applications: use the name of a service"))?;
     access::check_exec(tables, user, task)?;
-    match call.body.as_ref().map(|body| parse::<ExecConfig>(body)) {
+    if let Some(error) = &call.body_error {
+        return Err(error.clone());
+    }
+    match call.body().cloned().map(convert::<ExecConfig>) {
         Some(Ok(ExecConfig { privileged: true, .. })) => Err("only admins may use --privileged".to_owned()),
         Some(Err(error)) => Err(error.to_string()),
         Some(Ok(_)) | None => Ok(()),
