@@ -403,14 +403,17 @@ fn addresses_are_reused_but_never_assigned_twice() {
     host.ok(&["network", "create", "-d", "overlay", "--subnet", "10.50.0.0/29", "small"]);
     host.ok(&["service", "create", "-d", "--name", "web", "--replicas", "4", "--network", "small", "skep/whoami"]);
     host.await_replicas("web", "4/4");
-    host.ok(&["service", "scale", "-d", "web=6"]);
+    let refused = host.fails(&["service", "scale", "-d", "web=5"]);
+    assert!(refused.contains("network small (10.50.0.0/29) has 5 addresses, but"), "{refused}");
+    let global = ["--name", "agent", "--mode", "global", "--endpoint-mode", "dnsrr", "--network", "small"];
+    host.ok(&[&["service", "create", "-d"], &global[..], &["skep/whoami"]].concat());
     wait_until("tasks without an address report the full network", LIMIT, || {
-        let list = host.ok(&["service", "ps", "--no-trunc", "web"]);
-        (list.matches("no free address in network small").count() == 2, list)
+        let list = host.ok(&["service", "ps", "--no-trunc", "agent"]);
+        (list.matches("no free address in network small").count() == 3, list)
     });
+    host.ok(&["service", "rm", "agent"]);
     let refused = host.fails(&["network", "rm", "small"]);
     assert!(refused.contains("in use by service web"), "{refused}");
-    host.ok(&["service", "scale", "-d", "web=4"]);
     host.await_replicas("web", "4/4");
     // Update the service several times, and kill the leader during one update.
     for round in 0..3 {

@@ -52,6 +52,7 @@ use crate::routes::dns::{self, DnsCommand};
 use crate::routes::route_errors::{self, RouteTraffic};
 use crate::routes::{self, certificates, floating_ip, public_addresses};
 use crate::services::autoscaling::{self, ServiceLoad};
+use crate::services::network_capacity;
 use crate::services::orchestrator::rebalance;
 use crate::services::{csi_volume, network, one_off, payload, service, service_state};
 
@@ -458,6 +459,8 @@ pub fn change(
         Command::RollBackApplication { name, .. } => Some(name.clone()),
         _ => None,
     };
+    // A way back must stay open, and one command of the autoscaler is for all services.
+    let must_fit = !cancels && !matches!(command, Command::Autoscale { .. } | Command::RollBackApplication { .. });
     let outcome = match command {
         Command::Deploy { deployment } if awaits_data => {
             previews::deploy_after_data(&mut draft, principal, &deployment)?;
@@ -468,6 +471,9 @@ pub fn change(
     let after = draft.tables().clone();
     let mut transaction = if cancels { draft.transaction() } else { rights.finish(draft)? };
     routes::check(tables, &transaction)?;
+    if must_fit {
+        network_capacity::check(tables, &after, &transaction)?;
+    }
     if let Some(name) = released {
         transaction = traffic::defer(tables, transaction, &name)?;
     }

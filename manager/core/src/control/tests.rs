@@ -273,6 +273,26 @@ fn deployer_is_refused_whatever_leads_to_a_host_or_to_another_owner() {
 }
 
 #[test]
+fn application_is_refused_whole_if_its_network_can_never_hold_it() {
+    let mut lab = CommandLab::new();
+    let service = |number| spec(&format!("big_web{number}"), "web", "", &network("big_default"), "");
+    // Each service needs a virtual IP, and an address for its task.
+    let error = lab.deploy(ROOT, deployment("big", (0..127).map(service).collect())).unwrap_err();
+    assert!(error.message.contains("has 253 addresses, but its services and their replicas would need 254"), "{error}");
+    assert!(lab.0.tables.services.by_name("big_web0").is_none());
+
+    lab.deploy(ROOT, deployment("big", (0..120).map(service).collect())).unwrap();
+    let mut scale = |replicas, per_node| {
+        let edit = |spec: &mut ServiceSpec| {
+            spec.mode = ServiceMode::Replicated { replicas };
+            Arc::make_mut(&mut spec.task_template).placement.max_replicas = per_node;
+        };
+        lab.update(ROOT, "big_web0", edit).map(drop).map_err(|error| error.message.contains("addresses"))
+    };
+    assert_eq!([scale(14, 0), scale(15, 0), scale(1000, 7), scale(1000, 8)], [Ok(()), Err(true), Ok(()), Err(true)]);
+}
+
+#[test]
 fn deployer_chooses_no_subnet_grants_nothing_and_deletes_no_volume() {
     let mut lab = CommandLab::new();
     let mut own_subnet = deployment("shop", Vec::new());

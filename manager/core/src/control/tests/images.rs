@@ -98,7 +98,7 @@ fn task_without_a_node_holds_no_address() {
     let mut lab = CommandLab::new();
     let mut waiting =
         spec("blog_web", "web:1", "", r#","Placement":{"Constraints":["node.hostname==none"]}"#, &port(8080));
-    waiting.mode = ServiceMode::Replicated { replicas: 260 };
+    waiting.mode = ServiceMode::ReplicatedJob { max_concurrent: 260, total_completions: 260 };
     lab.run(ROOT, Command::CreateService { application: None, spec: waiting }).unwrap();
     lab.pass(1);
     lab.run(ROOT, Command::CreateService { application: None, spec: web("", "", &port(8081)) }).unwrap();
