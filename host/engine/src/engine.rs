@@ -33,6 +33,7 @@ mod networks;
 pub(crate) mod processes;
 mod runtimes;
 mod table;
+mod turns;
 mod volumes;
 
 use std::fmt;

@@ -7,6 +7,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
@@ -88,7 +89,7 @@ struct CapabilitySets {
 }
 
 /// Reads `CLOCK_BOOTTIME`.
-pub(crate) fn time_since_boot() -> std::time::Duration {
+pub(crate) fn time_since_boot() -> Duration {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the pointer is valid for a write.
     let result = unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut time) };
@@ -308,36 +309,44 @@ pub fn release_code_pages() -> io::Result<()> {
     Ok(())
 }
 
-/// A tracker of freed heap memory that decides when to return that memory to the kernel.
+/// Decides when to return freed heap memory to the kernel. On its own, the allocator only releases memory at the end of
+/// the heap, but memory freed after a burst of work is usually in the middle.
+///
+/// A trim locks the allocator, for longer the larger the heap is. So does asking the allocator how much is free.
 #[derive(Debug, Default)]
 pub struct HeapTrimmer {
-    baseline: MemoryUsage,
+    /// The resident memory in bytes at the previous call, and its lowest value since the last trim.
+    previous: usize,
+    lowest: usize,
+    /// The time from which a trim is due even if the memory has not grown.
+    due: Option<Instant>,
 }
 
-/// The process's freed and resident memory, as a baseline for deciding when to trim the heap.
-#[derive(Clone, Copy, Debug, Default)]
-struct MemoryUsage {
-    freed: usize,
-    /// The resident memory in bytes. It grows when the process reuses pages that an earlier trim
-    /// released, which `freed` does not show.
-    resident: usize,
-}
-
-/// The minimum growth of freed or resident memory, in bytes, that triggers a heap trim.
+/// The growth of the resident memory, in bytes, that does not count as a burst.
 const GROWTH_MIN: usize = 2 << 20;
+/// The pause after a trim, as a multiple of its duration.
+const TRIM_PAUSE_FACTOR: u32 = 10_000;
 
 impl HeapTrimmer {
-    /// Returns freed heap memory to the kernel if freed or resident memory has grown by more than
-    /// `GROWTH_MIN`. On its own, the allocator only releases memory at the end of the heap, but
-    /// memory freed after a burst of work is usually in the middle.
+    /// Trims the heap if that is due. Call this every few seconds.
     pub fn release_to_kernel(&mut self) {
-        let now = MemoryUsage { freed: freed(), resident: resident() };
-        if now.freed > self.baseline.freed + GROWTH_MIN || now.resident > self.baseline.resident + GROWTH_MIN {
+        let start = Instant::now();
+        if self.should_trim(resident(), start) {
             release_to_kernel();
-            self.baseline = MemoryUsage { freed: now.freed, resident: resident() };
+            self.record_trim(resident(), start, start.elapsed());
         }
-        self.baseline.freed = self.baseline.freed.min(now.freed);
-        self.baseline.resident = self.baseline.resident.min(now.resident);
+    }
+
+    /// A trim is also due once the memory has grown by a quarter, and has stopped growing.
+    fn should_trim(&mut self, resident: usize, now: Instant) -> bool {
+        let is_growing = resident > std::mem::replace(&mut self.previous, resident) + GROWTH_MIN;
+        self.lowest = self.lowest.min(resident);
+        let has_grown = resident > self.lowest + GROWTH_MIN.max(self.lowest / 4);
+        self.due.is_none_or(|due| now >= due) || has_grown && !is_growing
+    }
+
+    fn record_trim(&mut self, resident: usize, start: Instant, duration: Duration) {
+        *self = Self { previous: resident, lowest: resident, due: Some(start + duration * TRIM_PAUSE_FACTOR) };
     }
 }
 
@@ -353,23 +362,12 @@ fn resident() -> usize {
 }
 
 #[cfg(target_env = "gnu")]
-fn freed() -> usize {
-    // SAFETY: the call reads the allocator's own counters.
-    unsafe { libc::mallinfo2() }.fordblks
-}
-
-#[cfg(target_env = "gnu")]
 fn release_to_kernel() {
     // SAFETY: `malloc_trim` only releases pages that no allocation uses.
     unsafe { libc::malloc_trim(0) };
 }
 
-/// Returns 0, because allocators other than glibc's return freed memory to the kernel themselves.
-#[cfg(not(target_env = "gnu"))]
-const fn freed() -> usize {
-    0
-}
-
+/// Allocators other than glibc's return freed memory to the kernel themselves.
 #[cfg(not(target_env = "gnu"))]
 const fn release_to_kernel() {}
 
@@ -439,14 +437,25 @@ mod tests {
     fn memory_freed_in_the_middle_of_the_heap_is_returned() {
         const BLOCK: usize = 2048;
         let blocks: Vec<Vec<u8>> = (0..(64 << 20) / BLOCK).map(|_| vec![1; BLOCK]).collect();
-        let mut freed_memory = HeapTrimmer::default();
-        freed_memory.release_to_kernel();
         // Keep every hundredth block, including the last one.
         let retained: Vec<_> = blocks.into_iter().rev().step_by(100).collect();
         let before = resident();
-        freed_memory.release_to_kernel();
+        HeapTrimmer::default().release_to_kernel();
         assert!(resident() + (32 << 20) < before, "{before} bytes before, {} now", resident());
         drop(retained);
+    }
+
+    #[test]
+    fn large_heap_is_only_trimmed_after_a_burst_or_a_long_time() {
+        let (mut trimmer, start) = (HeapTrimmer::default(), Instant::now());
+        trimmer.record_trim(1000 << 20, start, Duration::from_millis(180));
+        let samples = [(10, 1010), (20, 1010), (30, 1200), (40, 1200), (50, 1400), (60, 1401)];
+        let trims = samples.map(|(second, mib)| trimmer.should_trim(mib << 20, start + Duration::from_secs(second)));
+        assert_eq!(trims, [false, false, false, false, false, true]);
+
+        trimmer.record_trim(1000 << 20, start, Duration::from_millis(180));
+        let trims = [1799, 1800].map(|second| trimmer.should_trim(1000 << 20, start + Duration::from_secs(second)));
+        assert_eq!(trims, [false, true]);
     }
 
     #[test]

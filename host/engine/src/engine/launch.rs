@@ -47,6 +47,7 @@ use crate::container::spec::{self, OciSpecInputs};
 use crate::container::starter::ProcessPrivileges;
 use crate::container::state::{ContainerState, RunningState};
 use crate::container::{apparmor, user};
+use crate::engine::turns::Turns;
 
 /// The steps that turn a container into a running process, and that clean up after it.
 pub(super) struct Launcher {
@@ -300,10 +301,11 @@ impl Launcher {
     /// Releases the resources of a container that has exited: runtime state, mounts and networks.
     /// Errors are logged.
     pub(super) async fn release_resources(&self, container: &Arc<Container>) {
+        static RELEASES: Turns = Turns::new();
         let config = container.config();
         let root = self.runtimes.state_dir(config.runtime.as_ref());
         let released = container.clone();
-        let result = tokio::task::spawn_blocking(move || {
+        let result = RELEASES.run(move || {
             let _guard = released.lock_cgroup();
             let id = &released.id;
             let dirs = &released.dirs;
@@ -314,7 +316,7 @@ impl Launcher {
             let unmounted = dirs.detach();
             deleted.and(unmounted)
         });
-        if let Err(error) = result.await.map_err(io::Error::other).flatten() {
+        if let Err(error) = result.await {
             tracing::warn!(container = %container.id, error = with_causes(&error), "cannot remove the runtime state or mounts of a container");
         }
         self.volumes.unmount_for(&container.id, &container.config());

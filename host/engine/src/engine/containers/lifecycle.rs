@@ -25,6 +25,7 @@ use crate::engine::links::refresh_links;
 use crate::engine::processes::{parent_pid, start_ticks, wait_process};
 use crate::engine::runtimes::program_failure;
 use crate::engine::runtimes::start_failure;
+use crate::engine::turns::Turns;
 use crate::engine::{BUILD_IMAGE, now};
 use crate::sys;
 
@@ -537,10 +538,10 @@ impl Containers {
         };
         self.launcher.release_resources(&container).await;
         let removed = container.clone();
-        tokio::task::spawn_blocking(move || removed.remove_dirs())
+        static REMOVALS: Turns = Turns::new();
+        REMOVALS
+            .run(move || removed.remove_dirs())
             .await
-            .map_err(io::Error::other)
-            .flatten()
             .map_err(disk_error(format!("removing container {}", container.id)))?;
         if self.table.lock_mut().remove(&container.id).is_none() {
             return Ok(());
