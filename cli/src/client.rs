@@ -1,12 +1,16 @@
 //! HTTP client for the Engine API.
 
+mod connections;
 #[cfg(test)]
 pub(crate) mod fake;
 
+use std::io::{BufWriter, IntoInnerError, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
+use flate2::Compression;
+use flate2::write::GzEncoder;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::http::request::Builder;
@@ -18,10 +22,11 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use skep_api_types::{ErrorMessage, json};
 pub(crate) use skep_model::escape;
 
+use self::connections::Connections;
 use crate::context::ContextStore;
 use crate::credentials::{DEFAULT_CONTEXT, DockerCliConfig};
 use crate::endpoint::{DaemonEndpoint, DaemonStream, TlsFiles, USERS_SOCKET, from_environment, token};
-use crate::pipes::{Body, full_body};
+use crate::pipes::{Body, full_body, streamed_body};
 
 pub(crate) const DEFAULT_HOST: &str = "unix:///run/skep/skep.sock";
 /// The route that turns a connection into one that belongs to its caller.
@@ -160,12 +165,13 @@ impl ConnectionArgs {
     }
 }
 
-/// A client that opens a new connection for each request.
+/// A client of one daemon.
 #[derive(Clone)]
 pub(crate) struct Client {
     /// The start of a suggested command that reaches the same cluster, such as `skep --context production`.
     pub(crate) invocation: String,
     endpoint: Arc<DaemonEndpoint>,
+    connections: Connections,
     /// The application that gets the images of all requests.
     application: Option<String>,
     /// The node to which the daemon forwards all requests.
@@ -185,6 +191,7 @@ impl Client {
         Ok(Self {
             invocation: "skep".to_owned(),
             endpoint: Arc::new(target.endpoint()?),
+            connections: Connections::default(),
             application: None,
             node: target.node.clone(),
             token,
@@ -196,6 +203,7 @@ impl Client {
         Ok(Self {
             invocation: "skep".to_owned(),
             endpoint: Arc::new(DaemonEndpoint::parse(host, None)?),
+            connections: Connections::default(),
             application: None,
             node: None,
             token: None,
@@ -222,6 +230,22 @@ impl Client {
         self.endpoint.socket().filter(|_| self.node.is_none() && self.token.is_none())
     }
 
+    fn is_remote(&self) -> bool {
+        self.endpoint.socket().is_none()
+    }
+
+    /// Returns a body with the tar archive that `write` produces. It is compressed on its way to another machine.
+    pub(crate) fn archive(&self, write: impl FnOnce(&mut dyn Write) -> anyhow::Result<()> + Send + 'static) -> Body {
+        if !self.is_remote() {
+            return streamed_body(write);
+        }
+        streamed_body(|to| {
+            let mut compressed = BufWriter::new(GzEncoder::new(to, Compression::fast()));
+            write(&mut compressed)?;
+            Ok(compressed.into_inner().map_err(IntoInnerError::into_error)?.try_finish()?)
+        })
+    }
+
     /// Returns whether the user has selected a node with `--node`.
     pub(crate) const fn has_node(&self) -> bool {
         self.node.is_some()
@@ -239,7 +263,8 @@ impl Client {
         let Some(token) = &self.token else { return Ok(stream) };
         let request = upgrade_request().uri(CONNECTION_PATH).header("host", self.endpoint.authority());
         let request = request.header("authorization", format!("Bearer {token}")).body(full_body(""))?;
-        Ok(Box::new(TokioIo::new(upgraded(exchange(TokioIo::new(stream), request).await?).await?)))
+        let response = Connections::default().send(async { Ok(stream) }, request).await?;
+        Ok(Box::new(TokioIo::new(upgraded(response).await?)))
     }
 
     /// Sends a request without a body. Error responses are returned as errors.
@@ -291,8 +316,8 @@ impl Client {
         let proxy = self.node.as_ref().map(|node| format!("/skep/v1/nodes/{}/proxy", escape(node))).unwrap_or_default();
         let request =
             request.uri(format!("{proxy}{API_PREFIX}{path}")).header("host", self.endpoint.authority()).body(body)?;
-        let exchanged = async { exchange(TokioIo::new(self.connect().await?), request).await };
-        exchanged.await.map_err(|error| self.connection_error(error))
+        let connections = if self.is_remote() { self.connections.clone() } else { Connections::default() };
+        connections.send(Box::pin(self.connect()), request).await.map_err(|error| self.connection_error(error))
     }
 
     /// Adds the daemon's address and a remedy to an error, if the daemon could not be reached.
@@ -490,15 +515,6 @@ pub(crate) fn streamed_error(message: String, code: Option<i32>) -> anyhow::Erro
 /// Returns whether the daemon has refused a request because the user must confirm it.
 pub(crate) fn needs_confirmation(error: &anyhow::Error) -> bool {
     error.downcast_ref::<ErrorResponse>().is_some_and(|response| response.status == StatusCode::PRECONDITION_REQUIRED)
-}
-
-async fn exchange<I>(io: I, request: Request<Body>) -> anyhow::Result<Response<Incoming>>
-where
-    I: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
-{
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await?;
-    tokio::spawn(async move { drop(connection.with_upgrades().await) });
-    Ok(sender.send_request(request).await?)
 }
 
 #[cfg(test)]

@@ -275,7 +275,7 @@ async fn build_image(
         return send(client, args, &path, read_standard_input()?, show).await;
     }
     let inputs = LocalInputs::read(args, None)?;
-    let pack = |inputs: LocalInputs| inputs.pack_for_docker(Path::new(args.dockerfile()));
+    let pack = |inputs: LocalInputs| inputs.pack_for_docker(client, Path::new(args.dockerfile()));
     send_with_sources(client, args, &path, inputs, pack, show).await.map(drop)
 }
 
@@ -323,7 +323,7 @@ pub(super) async fn build_with_inputs(
         application: args.application.clone(),
     })?;
     let path = format!("/skep/v1/build?{}&inputs={}", query(args)?, escape(&described));
-    send_with_sources(client, args, &path, inputs, LocalInputs::pack, show).await
+    send_with_sources(client, args, &path, inputs, |inputs| inputs.pack(client), show).await
 }
 
 async fn send(

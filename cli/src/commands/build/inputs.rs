@@ -14,9 +14,10 @@ use skep_dockerfile::ignore::{self, IgnoreRules};
 use skep_dockerfile::sources::{ContextSources, MAIN_CONTEXT};
 
 use super::{BuildArgs, arguments, is_remote, query};
+use crate::client::Client;
 use crate::file_tree::{self, HashWriter, TreeEntry, plain_header};
 use crate::local_files::check_lfs_pointer;
-use crate::pipes::{Body, streamed_body};
+use crate::pipes::Body;
 
 const IGNORE_FILE: &str = ".dockerignore";
 
@@ -114,8 +115,8 @@ impl LocalInputs {
     }
 
     /// Returns the archive for `POST /skep/v1/build`.
-    pub(super) fn pack(self) -> Body {
-        streamed_body(move |to| {
+    pub(super) fn pack(self, client: &Client) -> Body {
+        client.archive(move |to| {
             let mut archive = tar::Builder::new(to);
             if let Some(text) = &self.dockerfile {
                 append_text(&mut archive, &Path::new(DOCKERFILE_DIR).join("Dockerfile"), text)?;
@@ -135,9 +136,9 @@ impl LocalInputs {
     }
 
     /// Returns the archive for Docker's `POST /build`: the context, with the Dockerfile at the path `file`.
-    pub(super) fn pack_for_docker(self, file: &Path) -> Body {
+    pub(super) fn pack_for_docker(self, client: &Client, file: &Path) -> Body {
         let file = file.to_owned();
-        streamed_body(move |to| {
+        client.archive(move |to| {
             let context = self.context.as_ref().expect("the context is local");
             let mut archive = tar::Builder::new(to);
             let sent = context.append(&mut archive, ".", &self.patterns(MAIN_CONTEXT))?;

@@ -22,7 +22,6 @@ use crate::client::Client;
 use crate::file_tree::{self, HashWriter, TreeEntry, plain_header};
 use crate::local_files::{LocalFiles, check_lfs_pointer, owner};
 use crate::output::{bytes, print_line};
-use crate::pipes::streamed_body;
 use crate::progress::for_each_message;
 
 /// The start of the path of read-only files in their image. Their time follows, in seconds since 1970.
@@ -113,7 +112,7 @@ fn check_lfs_pointers(entries: &[TreeEntry]) -> std::io::Result<()> {
 
 async fn load(client: &Client, image: FilesImage) -> anyhow::Result<()> {
     let name = image.name();
-    let response = client.send_archive("/images/load", streamed_body(move |to| image.write_layout(to))).await?;
+    let response = client.send_archive("/images/load", client.archive(move |to| image.write_layout(to))).await?;
     for_each_message(response, |_| Ok(())).await?;
     client.require_exists(&format!("/images/{name}/json")).await
 }
