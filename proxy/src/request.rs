@@ -1,6 +1,7 @@
 //! Validates a request, finds its route, and records its response.
 
 use std::future::poll_fn;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,7 +13,7 @@ use http::uri::PathAndQuery;
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use hyper::body::{Body as _, Incoming};
 use skep_model::Timestamp;
-use skep_model::route::{CHALLENGE_PATH, HEALTH_PATH};
+use skep_model::route::{CHALLENGE_PATH, HEALTH_PATH, Route};
 use tokio::time::Instant;
 
 use crate::activity::Activity;
@@ -37,38 +38,67 @@ struct LoggedRequest<'a> {
     state: &'a SharedState,
     started: Instant,
     wait: TaskWait,
-    record: Option<RequestRecord>,
+    id: &'a HeaderValue,
+    client: IpAddr,
+    method: Method,
+    host: &'a str,
+    uri: &'a Uri,
+    logs_query: bool,
+    route: Option<&'a ActiveRoute>,
+    is_start_page: bool,
+    status: u16,
+    is_from_task: bool,
 }
 
-impl LoggedRequest<'_> {
-    fn set_route(&mut self, active: &ActiveRoute, path: &str) {
-        let Some(record) = &mut self.record else { return };
-        let route = active.as_ref();
-        record.service.clone_from(&active.service);
-        record.route = route.address();
-        record.counts_for_release = active.pause().is_none() && !route.no_rollback;
-        record.is_start_page = path.trim_end_matches('/') == route.path.trim_end_matches('/');
+impl<'a> LoggedRequest<'a> {
+    fn set_route(&mut self, active: &'a ActiveRoute, path: &str) {
+        self.route = Some(active);
+        self.is_start_page = path.trim_end_matches('/') == active.as_ref().path.trim_end_matches('/');
     }
 
-    fn set_response(&mut self, response: &Response<ResponseBody>, route: Option<&ActiveRoute>) {
-        let Some(record) = &mut self.record else { return };
-        record.status = response.status().as_u16();
-        record.is_from_task = response.body().is_from_task();
-        // A maintenance page is no error.
-        match route.filter(|route| route.pause().is_none() || record.is_from_task) {
-            Some(route) => route.counters.record(response.status(), self.started.elapsed()),
-            None => record.route.clear(),
+    fn set_response(&mut self, response: &Response<ResponseBody>) {
+        self.status = response.status().as_u16();
+        self.is_from_task = response.body().is_from_task();
+        if let Some(route) = self.counted_route() {
+            route.counters.record(response.status(), self.started.elapsed());
         }
+    }
+
+    /// Returns the route, unless the client got its maintenance page, which is no error.
+    fn counted_route(&self) -> Option<&'a ActiveRoute> {
+        let is_answered_by_proxy = self.status != CLIENT_CLOSED_REQUEST && !self.is_from_task;
+        self.route.filter(|route| route.pause().is_none() || !is_answered_by_proxy)
     }
 }
 
 impl Drop for LoggedRequest<'_> {
     fn drop(&mut self) {
-        if let Some(record) = self.record.take() {
-            let time = Timestamp::from_system(SystemTime::now());
-            let latency = self.started.elapsed();
-            self.state.feed.publish(RequestRecord { time, latency, task_wait: self.wait.elapsed(), ..record });
+        let uri = self.uri;
+        if uri.path() == HEALTH_PATH {
+            return;
         }
+        let target = uri.path_and_query().filter(|_| self.logs_query).map_or_else(|| uri.path(), PathAndQuery::as_str);
+        let address =
+            self.counted_route().map(AsRef::as_ref).map_or(["", ""], |route: &Route| [&route.host, &route.path]);
+        let (time, latency) = (Timestamp::from_system(SystemTime::now()), self.started.elapsed());
+        let task_wait = self.wait.elapsed();
+        self.state.feed.publish(|buffers| RequestRecord {
+            time,
+            id: buffers.join([self.id.to_str().unwrap_or_default()]),
+            client: self.client,
+            method: buffers.join([truncated(self.method.as_str())]),
+            host: buffers.join([truncated(self.host)]),
+            path: buffers.join([truncated(target)]),
+            status: self.status,
+            latency,
+            service: buffers.join([self.route.map_or("", |route| &route.service)]),
+            counts_for_release: self.route.is_some_and(|route| route.pause().is_none() && !route.as_ref().no_rollback),
+            is_from_task: self.is_from_task,
+            is_start_page: self.is_start_page,
+            has_query: uri.query().is_some(),
+            route: buffers.join(address),
+            task_wait,
+        });
     }
 }
 
@@ -97,29 +127,23 @@ impl Client {
         let host = authority.as_ref().and_then(|authority| host_name(authority.to_str().ok()?));
         let is_browser = error_page::accepts_html(&head.headers);
         let id = request_id(head.headers.get(REQUEST_ID).filter(|_| origin.is_peer_trusted));
-        let mut route = None;
         let mut body = Some(body);
         let uri = head.uri.clone();
-        let target =
-            uri.path_and_query().filter(|_| routing.logs_queries).map_or_else(|| uri.path(), PathAndQuery::as_str);
-        let record = (uri.path() != HEALTH_PATH).then(|| RequestRecord {
-            time: Timestamp::NEVER,
-            id: id.to_str().unwrap_or_default().to_owned(),
+        let mut logged = LoggedRequest {
+            state: &self.state,
+            started,
+            wait: TaskWait::default(),
+            id: &id,
             client: origin.address,
-            method: truncated(head.method.as_str()),
-            host: truncated(host.as_deref().unwrap_or_default()),
-            path: truncated(target),
-            status: CLIENT_CLOSED_REQUEST,
-            latency: Duration::ZERO,
-            service: String::new(),
-            counts_for_release: false,
-            is_from_task: false,
+            method: head.method.clone(),
+            host: host.as_deref().unwrap_or_default(),
+            uri: &uri,
+            logs_query: routing.logs_queries,
+            route: None,
             is_start_page: false,
-            has_query: uri.query().is_some(),
-            route: String::new(),
-            task_wait: None,
-        });
-        let mut logged = LoggedRequest { state: &self.state, started, wait: TaskWait::default(), record };
+            status: CLIENT_CLOSED_REQUEST,
+            is_from_task: false,
+        };
         let outcome = match (&authority, &host, path::normalize(uri.path())) {
             _ if !self.has_plain_length(&head) => Err(StatusCode::BAD_REQUEST),
             // Load balancers send their own name, an address, or no host at all.
@@ -129,7 +153,6 @@ impl Client {
             (Some(_), Some(_), Some(path)) if let Some(answer) = answer_challenge(&routing, &path) => answer,
             (Some(authority), Some(host), Some(path)) => match self.find_route(&routing, origin, host, &uri, &path) {
                 Ok((active, path_and_query)) => {
-                    route = Some(active);
                     logged.set_route(active, &path);
                     let target = Target { authority, host, path_and_query };
                     let peer = &self.peer;
@@ -158,7 +181,7 @@ impl Client {
             routing.error_pages.replace_text(&mut response);
         }
         let status = response.status();
-        logged.set_response(&response, route);
+        logged.set_response(&response);
         let leaves_body_unread = has_body && !response.body().is_from_task();
         let is_last = leaves_body_unread || self.state.is_draining();
         if is_last && head.version != Version::HTTP_2 && status != StatusCode::SWITCHING_PROTOCOLS {

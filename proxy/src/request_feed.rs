@@ -17,6 +17,8 @@ const REQUEST_ID_LEN_MAX: usize = 128;
 const BACKLOG_MAX: usize = 20_000;
 /// The number of records in one message.
 const BATCH_LEN_MAX: usize = 500;
+/// The number of unused buffers from which no more are kept.
+const BUFFERS_MAX: usize = 6000;
 /// The time for which records are collected, so that a request does not cost a message.
 pub(crate) const BATCH_DELAY: Duration = Duration::from_millis(50);
 /// Longer texts are truncated to this number of bytes.
@@ -62,8 +64,21 @@ pub struct RequestBatch {
     pub is_draining: bool,
 }
 
-pub(crate) fn truncated(text: &str) -> String {
-    text[..text.floor_char_boundary(TEXT_LEN_MAX)].to_owned()
+pub(crate) fn truncated(text: &str) -> &str {
+    &text[..text.floor_char_boundary(TEXT_LEN_MAX)]
+}
+
+/// The buffers of the texts of records that were sent. New records use them again, and so allocate nothing.
+#[derive(Default)]
+pub(crate) struct Buffers(Vec<String>);
+
+impl Buffers {
+    pub(crate) fn join<const N: usize>(&mut self, parts: [&str; N]) -> String {
+        let mut text = self.0.pop().unwrap_or_default();
+        text.clear();
+        text.extend(parts);
+        text
+    }
 }
 
 /// Returns untrusted text in a form that is safe for logs and terminals.
@@ -93,6 +108,7 @@ pub(crate) struct RequestFeed {
 struct Backlog {
     records: VecDeque<RequestRecord>,
     dropped: Option<(Timestamp, Timestamp)>,
+    buffers: Buffers,
 }
 
 impl RequestFeed {
@@ -100,8 +116,9 @@ impl RequestFeed {
         self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn publish(&self, record: RequestRecord) {
+    pub(crate) fn publish(&self, write: impl FnOnce(&mut Buffers) -> RequestRecord) {
         let mut backlog = self.backlog();
+        let record = write(&mut backlog.buffers);
         if backlog.records.is_empty() {
             self.filled.notify_one();
         }
@@ -109,6 +126,15 @@ impl RequestFeed {
             backlog.records.push_back(record);
         } else {
             backlog.dropped.get_or_insert((record.time, record.time)).1 = record.time;
+        }
+    }
+
+    /// Keeps the buffers of a batch that was sent.
+    pub(crate) fn recycle(&self, batch: RequestBatch) {
+        let Buffers(buffers) = &mut self.backlog().buffers;
+        if buffers.len() < BUFFERS_MAX {
+            let texts = |it: RequestRecord| [it.route, it.service, it.path, it.host, it.method, it.id];
+            buffers.extend(batch.records.into_iter().flat_map(texts));
         }
     }
 

@@ -222,6 +222,10 @@ async fn send_requests(state: &SharedState, mut channel: Channel) -> io::Result<
             () = state.draining(), if !is_draining => is_draining = true,
             () = state.feed.wait() => {}
         }
-        channel.send(&Reply::Requests { batch: RequestBatch { is_draining, ..state.feed.take() } }).await?;
+        let reply = Reply::Requests { batch: RequestBatch { is_draining, ..state.feed.take() } };
+        channel.send(&reply).await?;
+        if let Reply::Requests { batch } = reply {
+            state.feed.recycle(batch);
+        }
     }
 }
