@@ -5,6 +5,7 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use rayon::prelude::*;
 use sha2::{Digest as _, Sha256};
 use skep_compose::value_files::ValueFiles;
 use skep_dockerfile::ignore::IgnoreRules;
@@ -30,17 +31,17 @@ pub(crate) fn list(
     rules: &IgnoreRules,
     value_files: &ValueFiles,
 ) -> anyhow::Result<Vec<TreeEntry>> {
-    let mut all = Vec::new();
-    add(root, start.to_owned(), rules, &mut all)?;
+    let all = walk(root, start.to_owned(), rules)?;
+    let select = |entry: &TreeEntry| match entry.metadata.is_dir() {
+        true => Ok(Some(entry.path.clone())),
+        false => value_files.select(&LocalFiles, &entry.path),
+    };
+    let selected: Vec<_> = all.par_iter().map(select).collect();
 
     let mut entries = Vec::new();
-    for entry in all {
-        if entry.metadata.is_dir() {
-            entries.push(entry);
-            continue;
-        }
-        match value_files.select(&LocalFiles, &entry.path)? {
-            Some(path) if path == entry.path => entries.push(entry),
+    for (entry, selected) in all.into_iter().zip(selected) {
+        match selected? {
+            Some(path) if path.as_os_str() == entry.path.as_os_str() => entries.push(entry),
             Some(path) => {
                 let metadata = fs::metadata(&path).with_context(|| cannot_read(&path))?;
                 entries.push(TreeEntry { name: entry.name, path, metadata });
@@ -56,27 +57,25 @@ pub(crate) fn list(
     Ok(entries)
 }
 
-fn add(root: &Path, name: PathBuf, rules: &IgnoreRules, entries: &mut Vec<TreeEntry>) -> anyhow::Result<()> {
+fn walk(root: &Path, name: PathBuf, rules: &IgnoreRules) -> anyhow::Result<Vec<TreeEntry>> {
     let is_excluded = rules.excludes(&name);
     if is_excluded && !rules.may_include_below(&name) {
-        return Ok(());
+        return Ok(Vec::new());
     }
-    let (path, metadata) = match name.is_empty() {
-        true => (root.to_owned(), fs::metadata(root)),
-        false => (root.join(&name), fs::symlink_metadata(root.join(&name))),
-    };
+    let path = if name.is_empty() { root.to_owned() } else { root.join(&name) };
+    let metadata = if name.is_empty() { fs::metadata(&path) } else { fs::symlink_metadata(&path) };
     let metadata = metadata.with_context(|| cannot_read(&path))?;
     let children = if metadata.is_dir() { names_in(&path)? } else { Vec::new() };
-    entries.push(TreeEntry { name: name.clone(), path, metadata });
-    let len = entries.len();
-    for child in children {
-        add(root, name.join(child), rules, entries)?;
+    let below: Vec<_> = children.par_iter().map(|child| walk(root, name.join(child), rules)).collect();
+    let mut entries = vec![TreeEntry { name, path, metadata }];
+    for child in below {
+        entries.extend(child?);
     }
     // An excluded directory is only needed as the parent of included files.
-    if is_excluded && entries.len() == len {
-        entries.pop();
+    if is_excluded && entries.len() == 1 {
+        entries.clear();
     }
-    Ok(())
+    Ok(entries)
 }
 
 /// Returns the sorted names in a directory.
@@ -156,7 +155,7 @@ pub(crate) struct HashWriter {
 impl HashWriter {
     /// Returns the hash in hexadecimal digits.
     pub(crate) fn finish(self) -> String {
-        self.hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(self.hash.finalize())
     }
 }
 

@@ -8,6 +8,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::Context as _;
+use rayon::prelude::*;
 use skep_api_types::build::{AdditionalContext, CONTEXT_DIR, DOCKERFILE_DIR};
 use skep_compose::value_files::ValueFiles;
 use skep_dockerfile::ignore::{self, IgnoreRules};
@@ -190,6 +191,13 @@ fn additional_dir(number: usize) -> String {
     format!("additional-{number}")
 }
 
+fn content_digest(entry: &TreeEntry) -> anyhow::Result<String> {
+    check_lfs_pointer(&entry.path, &entry.metadata)?;
+    let mut content = HashWriter::default();
+    io::copy(&mut entry.content()?, &mut content)?;
+    Ok(content.finish())
+}
+
 fn append_text(archive: &mut tar::Builder<&mut dyn Write>, path: &Path, text: &str) -> io::Result<()> {
     archive.append_data(&mut plain_header(text.len() as u64), path, text.as_bytes())
 }
@@ -254,9 +262,11 @@ impl LocalContext {
     /// Writes the names, types, permissions and contents of the files that match `sources`.
     fn hash(&self, sources: &BTreeSet<PathBuf>, hash: &mut HashWriter) -> anyhow::Result<()> {
         for start in &self.starts(sources)? {
-            for entry in self.list(start)?.iter().filter(|entry| !entry.is_special()) {
+            let mut entries = self.list(start)?;
+            entries.retain(|entry| !entry.is_special());
+            let digests: Vec<_> = entries.par_iter().map(content_digest).collect();
+            for (entry, digest) in entries.iter().zip(digests) {
                 let metadata = &entry.metadata;
-                check_lfs_pointer(&entry.path, metadata)?;
                 let kind = match (metadata.is_file(), metadata.is_dir()) {
                     (true, _) => "file",
                     (false, true) => "directory",
@@ -265,10 +275,8 @@ impl LocalContext {
                 // Leave out the bits that differ between two checkouts with the usual umasks.
                 let has_mode = !metadata.is_symlink() && entry.name != Path::new("");
                 let mode = if has_mode { metadata.mode() & 0o755 } else { 0 };
-                let mut content = HashWriter::default();
-                io::copy(&mut entry.content()?, &mut content)?;
                 hash.write_all(entry.name.as_os_str().as_encoded_bytes())?;
-                writeln!(hash, "\0{kind} {mode:o} {}", content.finish())?;
+                writeln!(hash, "\0{kind} {mode:o} {}", digest?)?;
             }
         }
         Ok(())
