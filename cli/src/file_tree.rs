@@ -13,6 +13,9 @@ use skep_dockerfile::ignore::IgnoreRules;
 use crate::local_files::LocalFiles;
 use crate::output::{escape_controls, print_warning};
 
+/// The depth up to which threads share the walk of a tree. That takes much more stack for each level.
+const PARALLEL_DEPTH_MAX: usize = 8;
+
 /// A file, directory or symbolic link in a tree.
 pub(crate) struct TreeEntry {
     /// The path below the root of the tree. Empty for the root.
@@ -66,7 +69,11 @@ fn walk(root: &Path, name: PathBuf, rules: &IgnoreRules) -> anyhow::Result<Vec<T
     let metadata = if name.is_empty() { fs::metadata(&path) } else { fs::symlink_metadata(&path) };
     let metadata = metadata.with_context(|| cannot_read(&path))?;
     let children = if metadata.is_dir() { names_in(&path)? } else { Vec::new() };
-    let below: Vec<_> = children.par_iter().map(|child| walk(root, name.join(child), rules)).collect();
+    let visit = |child| walk(root, name.join(child), rules);
+    let below: Vec<_> = match children.len() > 1 && name.iter().count() < PARALLEL_DEPTH_MAX {
+        true => children.par_iter().map(visit).collect(),
+        false => children.iter().map(visit).collect(),
+    };
     let mut entries = vec![TreeEntry { name, path, metadata }];
     for child in below {
         entries.extend(child?);

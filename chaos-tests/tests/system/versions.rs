@@ -164,6 +164,51 @@ fn cluster_of_the_latest_version_starts_with_all_its_objects() {
     await_container(host, "shop_cache");
 }
 
+/// Backs up a cluster with a secret and a volume, and packs the backups with their key. See `stored/README.md`.
+fn store_backups(archive: &Path) {
+    let cluster = TestCluster::new(1);
+    let host = cluster.host(1);
+    host.start_daemon();
+    let shell = Terminal::new(host, host.dir().join("shop"));
+    shell.write(
+        "compose.yaml",
+        "{services: {db: {image: skep/whoami, volumes: [data:/data], secrets: [word]}}, volumes: {data: {}}, \
+         secrets: {word: {file: word}}}",
+    );
+    shell.ok(&format!("skep swarm init --advertise-addr {} --cert-expiry 87600h; echo clover >word; skep up", host.addr()));
+    fs::write(host.data().join(VOLUME_FILE), "honey\n").unwrap();
+    shell.ok("skep backup init $PWD/backups; skep backup key >key; skep backup now");
+    shell.ok(&format!("tar -czf {} backups key", archive.display()));
+}
+
+#[test]
+fn cluster_is_recovered_from_backups_of_the_first_release_and_survives_a_crash() {
+    require_root!();
+    let archive = archive(ClusterVersion::FIRST).with_file_name("backups-10.tar.gz");
+    if std::env::var_os("SKEP_UPDATE_STORED").is_some() && !archive.exists() {
+        return store_backups(&archive);
+    }
+    let cluster = TestCluster::new(1);
+    let host = cluster.host(1);
+    host.start_daemon();
+    let shell = Terminal::new(host, host.dir().join("restored"));
+    shell.ok(&format!("tar -xf {}", archive.display()));
+    shell.ok(&format!("skep recover $PWD/backups --key-file key --take-over --advertise-addr {}", host.addr()));
+    wait_until("the log is in segments", LIMIT, || {
+        shell.ok("skep node update --label-add time=$(date +%N) n1");
+        (host.data().join("swarm/raft/store/db/log/0000000001").exists(), host.log())
+    });
+    shell.ok("skep config create new /etc/hostname");
+    host.kill_daemon();
+    host.start_daemon();
+
+    let task = await_container(host, "shop_db");
+    assert_eq!(shell.ok("skep config ls --format {{.Name}}"), "new\n");
+    shell.prints(&format!("skep cp {task}:/run/secrets/word - | tar -xO"), "clover");
+    assert_eq!(fs::read_to_string(host.data().join(VOLUME_FILE)).unwrap(), "honey\n");
+    shell.ok("skep backup now; skep backup verify");
+}
+
 /// Starts the cluster that was stored at `version`, and checks the objects that all versions have.
 fn check_stored_cluster(host: &Host, version: ClusterVersion) {
     unpack(&archive(version), host);
