@@ -49,6 +49,7 @@ mod response_body;
 mod response_head;
 mod route_table;
 mod routing;
+mod sent_head;
 mod server;
 mod state;
 mod targets;

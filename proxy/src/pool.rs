@@ -16,6 +16,7 @@ use tokio_util::either::Either;
 
 use crate::headers;
 use crate::request_body::RequestBody;
+use crate::sent_head::SentHead;
 use crate::task_socket::{ExpectsHead, TaskSocket};
 
 /// The time after which an unused connection is closed.
@@ -41,6 +42,7 @@ pub(crate) struct TaskConnection {
     port: u16,
     tls_name: Option<String>,
     sender: Sender,
+    pub(crate) sent_head: SentHead,
 }
 
 enum Sender {
@@ -52,7 +54,7 @@ impl TaskConnection {
     pub(crate) async fn open(address: Ipv4Addr, endpoint: Endpoint<'_>) -> io::Result<Self> {
         let Endpoint { port, is_http2, tls_name } = endpoint;
         let socket = TaskSocket::connect(SocketAddrV4::new(address, port), tls_name, is_http2).await?;
-        let expects_head = socket.expects_head.clone();
+        let (expects_head, sent_head) = (socket.expects_head.clone(), socket.sent_head.clone());
         let stream = TokioIo::new(socket);
         // Errors of a connection reach its request.
         let sender = if is_http2 {
@@ -72,7 +74,7 @@ impl TaskConnection {
             tokio::spawn(connection.with_upgrades());
             Sender::Http1(sender, expects_head)
         };
-        Ok(Self { port, tls_name: tls_name.map(str::to_owned), sender })
+        Ok(Self { port, tls_name: tls_name.map(str::to_owned), sender, sent_head })
     }
 
     fn endpoint(&self) -> Endpoint<'_> {
@@ -85,10 +87,12 @@ impl TaskConnection {
     pub(crate) fn send(
         &mut self,
         request: Request<RequestBody>,
+        is_repeatable: bool,
     ) -> impl Future<Output = Result<Response<Incoming>, TrySendError<Request<RequestBody>>>> {
         match &mut self.sender {
             Sender::Http1(sender, expects_head) => {
                 expects_head.set(true);
+                self.sent_head.expect(is_repeatable);
                 Either::Left(sender.try_send_request(request))
             }
             Sender::Http2(sender) => Either::Right(sender.try_send_request(request)),

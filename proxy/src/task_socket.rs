@@ -16,6 +16,7 @@ use tokio::time::timeout;
 use tokio_rustls::client::TlsStream;
 
 use crate::response_head::{self, Head};
+use crate::sent_head::SentHead;
 use crate::tls;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -25,6 +26,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct TaskSocket {
     stream: Box<dyn Stream>,
     pub(crate) expects_head: ExpectsHead,
+    pub(crate) sent_head: SentHead,
     /// The start of a response whose headers are not complete yet.
     partial_head: Vec<u8>,
     /// The data that comes before the rest of `stream`.
@@ -62,8 +64,8 @@ impl TaskSocket {
             }
             None => Box::new(stream),
         };
-        let (expects_head, partial_head, unread) = Default::default();
-        Ok(Self { stream, expects_head, partial_head, unread, has_ended: false })
+        let (expects_head, sent_head, partial_head, unread) = Default::default();
+        Ok(Self { stream, expects_head, sent_head, partial_head, unread, has_ended: false })
     }
 
     /// Reads from the task, and returns the number of bytes.
@@ -123,6 +125,7 @@ impl AsyncRead for TaskSocket {
 impl AsyncWrite for TaskSocket {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
+        this.sent_head.record(&[IoSlice::new(data)]);
         let result = Pin::new(&mut this.stream).poll_write(cx, data);
         this.ignore_reset(result, data.len())
     }
@@ -133,6 +136,7 @@ impl AsyncWrite for TaskSocket {
         data: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
+        this.sent_head.record(data);
         let result = Pin::new(&mut this.stream).poll_write_vectored(cx, data);
         this.ignore_reset(result, data.iter().map(|slice| slice.len()).sum())
     }

@@ -67,11 +67,11 @@ impl Upstream<'_> {
                 Err(lease) => Box::pin(self.connect(lease, idle_max)).await?,
             };
             adapt(&mut request, self.targets.of(lease.task.address))?;
-            let copy = is_repeatable.then(|| copy_head(&request));
             let task = &*lease.task;
-            let Some(result) = self.await_response(task, pin!(connection.send(request)), progress.as_mut()).await?
-            else {
-                request = copy.ok_or(StatusCode::BAD_GATEWAY)?;
+            let result =
+                self.await_response(task, pin!(connection.send(request, is_repeatable)), progress.as_mut()).await?;
+            let Some(result) = result else {
+                request = Box::pin(connection.sent_head.request()).await.ok_or(StatusCode::BAD_GATEWAY)?;
                 continue;
             };
             match result.as_ref().map(|response| response.status()) {
@@ -90,8 +90,11 @@ impl Upstream<'_> {
             if let Some(Progress::Failed(status)) = progress.as_ref().map(|progress| *progress.borrow()) {
                 return Err(status);
             }
-            let copy = copy.filter(|_| !error.error().is_parse());
-            request = error.take_message().or(copy).ok_or(StatusCode::BAD_GATEWAY)?;
+            request = match error.take_message() {
+                Some(unsent) => unsent,
+                None if error.error().is_parse() => return Err(StatusCode::BAD_GATEWAY),
+                None => Box::pin(connection.sent_head.request()).await.ok_or(StatusCode::BAD_GATEWAY)?,
+            };
             self.preference.failed = Some(lease.task.address);
             // The other connections in the pool may be broken, too.
             idle_max = Duration::ZERO;
@@ -202,14 +205,4 @@ impl Upstream<'_> {
         }
         Err(StatusCode::GATEWAY_TIMEOUT)
     }
-}
-
-fn copy_head(request: &Request<RequestBody>) -> Request<RequestBody> {
-    let mut copy = Request::new(RequestBody::default());
-    *copy.method_mut() = request.method().clone();
-    *copy.uri_mut() = request.uri().clone();
-    *copy.version_mut() = request.version();
-    *copy.headers_mut() = request.headers().clone();
-    *copy.extensions_mut() = request.extensions().clone();
-    copy
 }
