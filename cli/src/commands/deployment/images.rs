@@ -46,6 +46,8 @@ pub(super) async fn prepare(
         .filter(|dependency| dependency.condition == DependencyCondition::ServiceHealthy)
         .map(|dependency| dependency.service.clone())
         .collect();
+    // Each question to the daemon takes a round trip, so services with the same image share the answer.
+    let mut chosen = Vec::new();
     for index in 0..project.services.len() {
         project.inherit_volumes(index);
         let provides_volumes = project.provides_volumes(index);
@@ -53,11 +55,17 @@ pub(super) async fn prepare(
         let taken: Vec<String> = mounts.map(|mount| mount.source.clone()).collect();
         let service = &mut project.services[index];
         let existing = deployed.iter().find(|existing| existing.spec.name == service.name());
-        let (name, image) = match pinned.get(&with_default_tag(&service.image)) {
-            Some(name) if name.contains("@sha256:") => (name.clone(), find(client, name).await?),
-            Some(name) => (name.clone(), None),
-            None => choose(client, default, service).await?,
+        let wish = (with_default_tag(&service.image), service.pull_policy, service.build.is_some());
+        let known = chosen.iter().find(|(earlier, _)| *earlier == wish).map(|(_, choice)| choice);
+        let (name, image) = match (known, pinned.get(&wish.0)) {
+            (Some(choice), _) => Clone::clone(choice),
+            (None, Some(name)) if name.contains("@sha256:") => (name.clone(), find(client, name).await?),
+            (None, Some(name)) => (name.clone(), None),
+            (None, None) => choose(client, default, service).await?,
         };
+        if known.is_none() {
+            chosen.push((wish, (name.clone(), image.clone())));
+        }
         service.task_mut().container.image = name;
         if must_be_healthy.contains(&service.spec.name)
             && image.as_ref().is_some_and(|image| !has_health_check(service, image))
