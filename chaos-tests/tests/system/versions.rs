@@ -175,7 +175,10 @@ fn store_backups(archive: &Path) {
         "{services: {db: {image: skep/whoami, volumes: [data:/data], secrets: [word]}}, volumes: {data: {}}, \
          secrets: {word: {file: word}}}",
     );
-    shell.ok(&format!("skep swarm init --advertise-addr {} --cert-expiry 87600h; echo clover >word; skep up", host.addr()));
+    shell.ok(&format!(
+        "skep swarm init --advertise-addr {} --cert-expiry 87600h; echo clover >word; skep up",
+        host.addr()
+    ));
     fs::write(host.data().join(VOLUME_FILE), "honey\n").unwrap();
     shell.ok("skep backup init $PWD/backups; skep backup key >key; skep backup now");
     shell.ok(&format!("tar -czf {} backups key", archive.display()));

@@ -23,7 +23,8 @@ use crate::transaction::{ACTIONS_MAX, Action, Change, Transaction, TransactionEr
 #[derive(Clone, Debug)]
 pub struct Table<T: Record> {
     rows: OrdMap<T::Id, Row<T>>,
-    names: OrdMap<String, T::Id>,
+    /// The keys are shared, because a change copies whole nodes of the tree.
+    names: OrdMap<Arc<str>, T::Id>,
     /// The objects themselves, because looking up each of 100,000 tasks by its ID costs more than most work on them.
     keys: OrdMap<(Key, T::Id), Arc<T>>,
 }
@@ -58,7 +59,7 @@ impl<T: Indexed> Table<T> {
     /// Returns the object with this name. Names are case-insensitive.
     #[must_use]
     pub fn by_name(&self, name: &str) -> Option<&Arc<T>> {
-        self.names.get(&name.to_lowercase()).and_then(|&id| self.get(id))
+        self.names.get(name.to_lowercase().as_str()).and_then(|&id| self.get(id))
     }
 
     /// Iterates over the objects in the order of their IDs.
@@ -135,8 +136,8 @@ impl<T: Indexed> Table<T> {
         let after = stored.map(Arc::as_ref);
         let [old_name, name] = [before, after].map(|object| object.and_then(T::unique_name));
         if old_name != name {
-            old_name.map(|name| self.names.remove(&name.to_lowercase()));
-            self.names.extend(name.map(|name| (name.to_lowercase(), id)));
+            old_name.map(|name| self.names.remove(name.to_lowercase().as_str()));
+            self.names.extend(name.map(|name| (Arc::<str>::from(name.to_lowercase()), id)));
         }
         let [old_keys, keys] = [before, after].map(|object| object.map(T::keys).unwrap_or_default());
         for key in old_keys.iter().filter(|key| !keys.contains(key)) {

@@ -125,6 +125,22 @@ mod tests {
     }
 
     #[test]
+    fn fuzz_segments() {
+        let cipher = RecordCipher::new(&DataKey::generate());
+        let cipher = std::panic::AssertUnwindSafe(&cipher);
+        bolero::check!().with_iterations(200).for_each(|input: &[u8]| {
+            let (mut cursor, mut bytes) = (Cursor::at_start_of(1), Vec::new());
+            cursor.write(&cipher, &Record::Truncate { next: 1 }, &mut bytes);
+            assert_eq!(count_records(&cipher, 1, &[&bytes, input].concat()), 1);
+
+            // A record that verifies may still have any content, if a later version has written it.
+            let sealed = cipher.seal(CONTEXT, &cursor.key(), &[&[encoding::FORMAT_VERSION], input].concat());
+            let record = [&u32::try_from(sealed.len()).unwrap().to_be_bytes(), sealed.as_slice()].concat();
+            assert!(!matches!(cursor.read(&cipher, &record), Ok(None)), "such a record must not end the log silently");
+        });
+    }
+
+    #[test]
     fn stale_or_changed_record_ends_the_segment() {
         let cipher = RecordCipher::new(&DataKey::generate());
         let written = |count: u64| {

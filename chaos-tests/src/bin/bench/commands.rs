@@ -82,7 +82,7 @@ fn measure(size: u32) -> Vec<(&'static str, [Option<Duration>; 3])> {
         let time = |host, client: &str| time(host, &before, format!("{client} {command}"));
         let with_docker = COMMON.contains(&command).then(|| time(host, &docker)).flatten();
         let times = [time(host, &skep), with_docker, time(laptop, &ssh)];
-        println!("size {size}, {command}: {times:.0?}");
+        println!("size {size}, {command}: {times:.1?}");
         rows.push((command, times));
     }
     project.ok("skep up");

@@ -102,7 +102,7 @@ pub(crate) fn busy_stop() {
         scale(daemon, 1);
         nix::unistd::sync();
         std::thread::scope(|scope| {
-            scope.spawn(|| host.inside("db", work));
+            scope.spawn(|| host.ok(&[&["exec", "db"], work].concat()));
             std::thread::sleep(Duration::from_secs(5));
             scale(daemon, 0)
         })

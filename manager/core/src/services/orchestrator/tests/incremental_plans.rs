@@ -188,7 +188,7 @@ fn waiting_services_are_only_planned_when_something_could_help_them() {
 
 #[test]
 fn task_that_waits_for_an_address_causes_no_further_writes() {
-    let mode = skep_model::ServiceMode::ReplicatedJob { max_concurrent: 8, total_completions: 8 };
+    let mode = ServiceMode::ReplicatedJob { max_concurrent: 8, total_completions: 8 };
     let (mut world, mut spec) =
         (World::new(1, replicated(0)), ServiceSpec { name: "api".into(), mode, ..replicated(0) });
     let task = Arc::make_mut(&mut spec.task_template);
