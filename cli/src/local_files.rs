@@ -26,12 +26,17 @@ impl FileReader for LocalFiles {
     }
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
-        if path != Path::new("-") {
+        const LEN_MAX: u64 = 64 << 20;
+        let source: Box<dyn io::Read> = if path == Path::new("-") {
+            Box::new(io::stdin())
+        } else {
             check_lfs_pointer(path, &fs::metadata(path)?)?;
-            return fs::read(path);
-        }
+            Box::new(fs::File::open(path)?)
+        };
         let mut bytes = Vec::new();
-        io::stdin().read_to_end(&mut bytes)?;
+        if source.take(LEN_MAX + 1).read_to_end(&mut bytes)? as u64 > LEN_MAX {
+            return Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("it has more than {} MiB", LEN_MAX >> 20)));
+        }
         Ok(bytes)
     }
 

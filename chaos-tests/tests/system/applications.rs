@@ -251,3 +251,21 @@ fn sidecar_shares_a_node_and_gets_the_files_of_the_project() {
     host.ok(&["service", "update", "--force", "shop_vpn"]);
     await_page("page", "p");
 }
+
+#[test]
+fn services_with_the_same_tag_all_get_the_image_that_one_of_them_pulls() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    let host = cluster.host(1);
+    host.import_busybox();
+    host.start_registry();
+    let shell = skep_chaos_tests::Terminal::new(host, host.dir().join("shop"));
+    let tag = "10.77.0.1:5000/app";
+    let service = |policy| format!("{{image: {tag}, pull_policy: {policy}, command: sleep 999}}");
+    let [old, new] = ["missing", "always"].map(service);
+    shell.write("compose.yaml", &format!("services: {{a: {old}, b: {new}, c: {old}}}"));
+    shell.write("Dockerfile", "FROM busybox\nENV VERSION=2");
+    shell.ok(&format!("skep build -t {tag} .; skep push {tag}; skep tag busybox {tag}; skep up -d"));
+    let images = shell.ok("skep service inspect -f {{.Spec.TaskTemplate.ContainerSpec.Image}} shop_a shop_b shop_c");
+    assert_eq!(std::collections::BTreeSet::from_iter(images.lines()).len(), 1, "{images}");
+}

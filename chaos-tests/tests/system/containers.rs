@@ -531,3 +531,16 @@ fn connections_of_disconnected_clients_are_closed() {
         (open_files() < before + 5, open_files().to_string())
     });
 }
+
+#[test]
+fn restart_waits_for_a_copy_into_the_container() {
+    require_root!();
+    let cluster = TestCluster::with_busybox();
+    let shell = skep_chaos_tests::Terminal::new(cluster.host(1), cluster.host(1).dir().join("copy"));
+    shell.ok("mkdir app; head -c 3000000 /dev/zero >app/a; echo last >app/z; tar -cf files.tar app/a app/z");
+    shell.ok("skep run -d --name box --stop-signal KILL busybox sh -c 'mkdir -p /app; cat /app/z; exec sleep 999'");
+    shell.ok("(head -c 2000000 files.tar; until [ -e go ]; do sleep 0.1; done; tail -c +2000001 files.tar) | skep cp - box:/ &
+              for try in $(seq 300); do skep exec box test -e /app/a && break; sleep 0.1; done
+              skep restart box & sleep 3; touch go; wait");
+    shell.awaits("skep logs box", "last");
+}

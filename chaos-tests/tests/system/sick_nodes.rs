@@ -125,6 +125,19 @@ fn leader_whose_disk_hangs_gives_up_its_role_its_tasks_and_its_visitors() {
 }
 
 #[test]
+fn daemon_whose_disk_hangs_still_answers_after_many_commands() {
+    require_root!();
+    let cluster = with_small_disk(1);
+    let shell = terminal(cluster.host(1));
+    let _frozen = FrozenDisk::new(cluster.host(1));
+    // Even a refused command goes into the audit log.
+    let (program, socket) = (skep_chaos_tests::program(), cluster.host(1).socket());
+    let skep = format!("'{}' -H {socket}", program.display());
+    shell.ok(&format!("for n in $(seq 20); do timeout 5 {skep} rm none >/dev/null 2>&1 & done; wait"));
+    shell.ok(&format!("timeout 30 {skep} ps"));
+}
+
+#[test]
 fn volume_on_a_read_only_disk_fails_over() {
     require_root!();
     let cluster = with_small_disk(3);

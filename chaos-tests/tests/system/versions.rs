@@ -207,7 +207,8 @@ fn cluster_is_recovered_from_backups_of_the_first_release_and_survives_a_crash()
 
     let task = await_container(host, "shop_db");
     assert_eq!(shell.ok("skep config ls --format {{.Name}}"), "new\n");
-    shell.prints(&format!("skep cp {task}:/run/secrets/word - | tar -xO"), "clover");
+    let pid = host.ok(&["inspect", "-f", "{{.State.Pid}}", &task]);
+    assert_eq!(fs::read_to_string(format!("/proc/{}/root/run/secrets/word", pid.trim())).unwrap(), "clover\n");
     assert_eq!(fs::read_to_string(host.data().join(VOLUME_FILE)).unwrap(), "honey\n");
     shell.ok("skep backup now; skep backup verify");
 }

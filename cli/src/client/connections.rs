@@ -11,8 +11,9 @@ use hyper_util::rt::TokioIo;
 use crate::endpoint::DaemonStream;
 use crate::pipes::Body;
 
-/// The time after its last response until which a connection is used again. Later, a proxy or a router may drop it.
-const IDLE_MAX: Duration = Duration::from_secs(20);
+/// The time after its last response until which a connection is used again. It is short, because a request would hang on
+/// a connection that has died silently, for example when a laptop has changed its network.
+const IDLE_MAX: Duration = Duration::from_secs(2);
 
 /// A connection, and the time of its last response.
 type Kept = (SendRequest<Body>, Instant);

@@ -47,6 +47,11 @@ impl Contacts {
                  this manager's disk takes {:.1} s for each.",
                 sync_time.as_secs_f64()
             ),
+            None if has_majority && *sync_time >= SLOW_SYNC => format!(
+                "This manager hears from no leader, and its disk takes {:.1} s for each sync, which slows elections: try \
+                 again in a minute. If a command works on {answering} but not here, check that they can connect to {own_addr}.",
+                sync_time.as_secs_f64()
+            ),
             None if has_majority => format!(
                 "This manager hears from no leader, although other managers answer it: {answering}. Run the command on \
                  one of them. If it works there, they cannot connect to {own_addr}: check the firewall, and that this \
@@ -66,7 +71,9 @@ mod tests {
         let (answering, sync_time) = (vec!["a".to_owned()], Duration::from_millis(1040));
         let contacts = Contacts { answering, is_electing: true, sync_time, ..Contacts::default() };
         assert!(contacts.explain().ends_with("this manager's disk takes 1.0 s for each."));
-        assert!(Contacts { is_electing: false, ..contacts }.explain().contains("firewall"));
+        let between_elections = Contacts { is_electing: false, ..contacts };
+        assert!(between_elections.explain().contains("its disk takes 1.0 s"));
+        assert!(Contacts { sync_time: Duration::ZERO, ..between_elections }.explain().contains("firewall"));
     }
 
     #[test]

@@ -121,6 +121,15 @@ impl YamlNode {
         }
     }
 
+    /// Returns the bytes of all keys and strings.
+    pub(crate) fn text_len(&self) -> usize {
+        match &self.kind {
+            YamlValue::Scalar(value) => value.as_str().map_or(0, str::len),
+            YamlValue::List(list) => list.iter().map(Self::text_len).sum(),
+            YamlValue::Map(map) => map.iter().map(|(key, value)| key.len() + value.text_len()).sum(),
+        }
+    }
+
     fn set_file(&mut self, file: &Rc<SourceFile>) {
         self.position.file = file.clone();
         match &mut self.kind {

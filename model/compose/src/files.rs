@@ -15,7 +15,7 @@ use crate::document::{InterpolationNotes, YamlField, YamlNode, YamlValue, clean,
 use crate::environment::{ComposeEnvironment, Dialect, EnvFile};
 use crate::extensions;
 use crate::host::{ComposeHost, FileReader};
-use crate::limits::{INCLUDES_MAX, VALUES_MAX};
+use crate::limits::{INCLUDES_MAX, TEXT_LEN_MAX, VALUES_MAX};
 use crate::merge::{merge, remove_inherited, settle};
 use crate::variant::Variant;
 
@@ -238,6 +238,7 @@ impl ComposeSources {
             including: Vec::new(),
             included_env_files: Vec::new(),
             values: 0,
+            text_len: 0,
             includes: 0,
         }
     }
@@ -295,8 +296,9 @@ struct ComposeReader<'a> {
     including: Vec<PathBuf>,
     /// The env files that the entries of `include` name.
     included_env_files: Vec<PathBuf>,
-    /// The numbers of values and of entries of `include` so far.
+    /// The numbers of values, of their bytes, and of entries of `include` so far.
     values: usize,
+    text_len: usize,
     includes: usize,
 }
 
@@ -308,6 +310,13 @@ impl ComposeReader<'_> {
             self.values <= VALUES_MAX,
             "{}: the project has more than {VALUES_MAX} values, including those of include and extends",
             node.file()
+        );
+        self.text_len += node.text_len();
+        anyhow::ensure!(
+            self.text_len <= TEXT_LEN_MAX,
+            "{}: the project has more than {} MiB of text, including that of include and extends",
+            node.file(),
+            TEXT_LEN_MAX >> 20
         );
         Ok(())
     }

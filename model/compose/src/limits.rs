@@ -2,6 +2,10 @@
 
 /// The most YAML values of a project, after its aliases, `include` and `extends` are resolved.
 pub(crate) const VALUES_MAX: usize = 200_000;
+/// The most bytes of all keys and values of a project, likewise.
+pub(crate) const TEXT_LEN_MAX: usize = 64 << 20;
+/// The most ports of a service, after its ranges are resolved.
+pub(crate) const PORTS_MAX: usize = 65_536;
 /// The most entries of `include` that a project follows. A file that is included twice counts twice.
 pub(crate) const INCLUDES_MAX: usize = 1000;
 /// The most bytes that variables may add to one value, and to an env file or to all Compose files.
@@ -31,6 +35,13 @@ mod tests {
         let services = String::from_iter((0..300).map(|at| format!("  s{at}: {{extends: base}}\n")));
         let extends = format!("services:\n  base: {{command: [{}]}}\n{services}", "a,".repeat(1000));
         check(&[("compose.yaml", &extends)], "more than 200000 values");
+    }
+
+    #[test]
+    fn extends_cannot_multiply_text() {
+        let services = String::from_iter((0..200).map(|at| format!("  s{at}: {{extends: base}}\n")));
+        let extends = format!("services:\n  base: {{image: {}}}\n{services}", "a".repeat(400_000));
+        check(&[("compose.yaml", &extends)], "more than 64 MiB");
     }
 
     #[test]

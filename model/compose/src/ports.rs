@@ -8,6 +8,7 @@ use skep_model::port::{PortConfig, Protocol, PublishMode};
 use crate::document::{YamlField, YamlMapReader};
 use crate::extensions::shape::Keys as _;
 use crate::extensions::syntax::PortExtensions;
+use crate::limits::PORTS_MAX;
 use crate::networks::NetworkMode;
 use crate::scope::ComposeContext;
 
@@ -29,17 +30,24 @@ pub(crate) fn read(
     let identity = |port: &PortConfig| {
         (port.host_ip.filter(|ip| !ip.is_unspecified()), port.published_port, port.target_port, port.protocol)
     };
+    let mut positions = std::collections::BTreeMap::new();
     for field in field.items()? {
         for port in
             if field.node.map().is_some() { vec![long_form(scope, &field)?] } else { short_form(scope, &field)? }
         {
             // A later entry replaces an earlier one for the same port.
-            match ports.iter_mut().find(|known| identity(known) == identity(&port)) {
+            let position = *positions.entry(identity(&port)).or_insert(ports.len());
+            match ports.get_mut(position) {
                 // An override file that repeats a port in the short form must not open it.
                 Some(known) if port.allow.is_empty() => *known = PortConfig { allow: known.allow.clone(), ..port },
                 Some(known) => *known = port,
                 None => ports.push(port),
             }
+        }
+        if ports.len() > PORTS_MAX {
+            return Err(
+                field.error_here(format_args!("the service has more than {PORTS_MAX} ports: use network_mode: host"))
+            );
         }
     }
     ports.sort_by_key(|port| port.published_port);

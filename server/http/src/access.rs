@@ -32,7 +32,7 @@ use skep_model::history::{EventKind, HistoryEvent};
 use skep_model::user::Role;
 
 use crate::caller::{Caller, Identity};
-use crate::json::{JsonText as _, ParsedBody};
+use crate::json::{JsonText as _, ParsedBody, unreadable_body};
 pub(crate) use crate::state::execs::ExecOwners;
 use crate::{ApiError, BODY_LEN_MAX, State};
 
@@ -80,7 +80,9 @@ impl Call {
         if !(path.ends_with("/exec") || path.ends_with("/run") || is_named && !path.contains("/images/")) {
             return Ok((call, body));
         }
-        let bytes = axum::body::to_bytes(body, BODY_LEN_MAX).await.map_err(ApiError::bad_request)?;
+        let bytes = axum::body::to_bytes(body, BODY_LEN_MAX)
+            .await
+            .map_err(|error| ApiError::bad_request(unreadable_body(&error)))?;
         match bytes.to_value() {
             Ok(value) => drop(call.head.extensions.insert(ParsedBody(value))),
             Err(error) => call.body_error = Some(error.to_string()),
@@ -122,16 +124,34 @@ pub(super) async fn authorize(state: State, request: Request, next: Next) -> Res
         // The manager has recorded the request, with its user.
         (Some(entry), Peer::Manager) => tracing::info!(entry.action, "served a request of a manager"),
         (Some(entry), _) => {
-            if let Some(application) = application.filter(|_| response.status().as_u16() < 400) {
-                let event =
-                    HistoryEvent::new(entry.time, EventKind::Command, format!("{}: {}", entry.user, entry.action));
-                state.history.add([HistoryEvent { application, ..event }]);
-            }
-            audit::record(&state, entry, response.status());
+            let status = response.status();
+            let write = move || {
+                if let Some(application) = application.filter(|_| status.as_u16() < 400) {
+                    let text = format!("{}: {}", entry.user, entry.action);
+                    let event = HistoryEvent::new(entry.time, EventKind::Command, text);
+                    state.history.add([HistoryEvent { application, ..event }]);
+                }
+                audit::record(&state, entry, status);
+            };
+            one_at_a_time(write).await;
         }
         (None, _) => {}
     }
     response
+}
+
+/// Runs a short write on this thread. If the disk hangs, further writes wait without taking the runtime's other threads.
+async fn one_at_a_time(write: impl FnOnce() + Send + 'static) {
+    static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    if let Ok(_turn) = TURN.try_lock() {
+        return write();
+    }
+    // The task also writes if the client leaves.
+    let writing = tokio::spawn(async {
+        let _turn = TURN.lock().await;
+        write();
+    });
+    drop(writing.await);
 }
 
 async fn serve(

@@ -62,12 +62,18 @@ impl<S: Send + Sync> FromRequest<S> for JsonBody {
     async fn from_request(mut request: Request, state: &S) -> Result<Self, Response> {
         let kind = require_json(request.headers());
         let parsed = Mutex::new(request.extensions_mut().remove());
-        let bytes = Bytes::from_request(request, state).await.map_err(IntoResponse::into_response)?;
+        let bytes = Bytes::from_request(request, state)
+            .await
+            .map_err(|error| (error.status(), ApiError::bad_request(unreadable_body(&error))).into_response())?;
         match kind {
             Err(error) if !bytes.is_empty() => Err(error.into_response()),
             _ => Ok(Self { text: bytes, parsed }),
         }
     }
+}
+
+pub(crate) fn unreadable_body(cause: &dyn std::fmt::Display) -> String {
+    format!("cannot read the request's body, which may have up to {} MiB: {cause}", super::BODY_LEN_MAX >> 20)
 }
 
 /// Returns an error if a request has another content type than JSON.

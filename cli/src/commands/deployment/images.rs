@@ -46,6 +46,20 @@ pub(super) async fn prepare(
         .filter(|dependency| dependency.condition == DependencyCondition::ServiceHealthy)
         .map(|dependency| dependency.service.clone())
         .collect();
+    // Pull first. Otherwise, only the later services with the same tag would get the new image.
+    let mut pulled = Vec::new();
+    for service in &project.services {
+        let wish = wish_of(service);
+        if uses_local_image(default, service)
+            && !pinned.contains_key(&wish.0)
+            && !is_builtin(&wish.0)
+            && !pulled.contains(&wish)
+        {
+            pull_by_policy(client, service, &wish.0).await?;
+            pulled.push(wish);
+        }
+    }
+
     // Each question to the daemon takes a round trip, so services with the same image share the answer.
     let mut chosen = Vec::new();
     for index in 0..project.services.len() {
@@ -55,7 +69,7 @@ pub(super) async fn prepare(
         let taken: Vec<String> = mounts.map(|mount| mount.source.clone()).collect();
         let service = &mut project.services[index];
         let existing = deployed.iter().find(|existing| existing.spec.name == service.name());
-        let wish = (with_default_tag(&service.image), service.pull_policy, service.build.is_some());
+        let wish = wish_of(service);
         let known = chosen.iter().find(|(earlier, _)| *earlier == wish).map(|(_, choice)| choice);
         let (name, image) = match (known, pinned.get(&wish.0)) {
             (Some(choice), _) => Clone::clone(choice),
@@ -85,6 +99,16 @@ pub(super) async fn prepare(
     Ok(())
 }
 
+/// Returns all that decides the image of a service: its tag, its policy, and whether it is built.
+fn wish_of(service: &ComposeService) -> (String, PullPolicy, bool) {
+    (with_default_tag(&service.image), service.pull_policy, service.build.is_some())
+}
+
+/// Returns whether a service gets the image that this node has after [`pull_by_policy`].
+fn uses_local_image(default: ResolveImagePolicy, service: &ComposeService) -> bool {
+    default == ResolveImagePolicy::Missing || !matches!(service.pull_policy, PullPolicy::Unset | PullPolicy::Build)
+}
+
 /// Returns the image name for the service's spec, and the image if this node has it or can pull it.
 async fn choose(
     client: &Client,
@@ -95,18 +119,14 @@ async fn choose(
     if is_builtin(&tag) {
         return Ok((tag, None));
     }
-    let name = match (service.pull_policy, default) {
-        (PullPolicy::Always | PullPolicy::Missing | PullPolicy::Never | PullPolicy::Refresh, _)
-        | (_, ResolveImagePolicy::Missing) => {
-            pull_by_policy(client, service, &tag).await?;
-            match find(client, &tag).await? {
-                Some(_) => pin_local_image(client, service, &tag).await?,
-                None if service.pull_policy == PullPolicy::Never => tag,
-                // The registry may have the image for the platforms of other nodes.
-                None => with_digest(client, &tag, LocalImageUse::Fallback).await,
-            }
-        }
-        (_, ResolveImagePolicy::Always | ResolveImagePolicy::Changed) => {
+    let name = match default {
+        _ if uses_local_image(default, service) => match find(client, &tag).await? {
+            Some(_) => pin_local_image(client, service, &tag).await?,
+            None if service.pull_policy == PullPolicy::Never => tag,
+            // The registry may have the image for the platforms of other nodes.
+            None => with_digest(client, &tag, LocalImageUse::Fallback).await,
+        },
+        ResolveImagePolicy::Always | ResolveImagePolicy::Changed | ResolveImagePolicy::Missing => {
             let name = with_digest(client, &tag, LocalImageUse::Fallback).await;
             // Pull by digest, which leaves the local tags as they are.
             if name.contains('@') && find(client, &name).await?.is_none() {
@@ -114,7 +134,7 @@ async fn choose(
             }
             name
         }
-        (_, ResolveImagePolicy::Never) => tag,
+        ResolveImagePolicy::Never => tag,
     };
     let image = find(client, &name).await?;
     Ok((name, image))

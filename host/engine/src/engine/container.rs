@@ -78,6 +78,8 @@ pub(super) struct Container {
     state: watch::Sender<ContainerState>,
     /// Held during operations that must not overlap, such as start and remove.
     pub(super) operation: Arc<tokio::sync::Mutex<()>>,
+    /// Each access to the files of the running container holds a read lock, because it keeps that mount alive.
+    pub(super) open_roots: Arc<tokio::sync::RwLock<()>>,
     /// Each restart holds a read lock from before the stop until after the start.
     pub(super) restarts: tokio::sync::RwLock<()>,
     /// Whether the removal has begun. Later requests must not recreate the container's directories.
@@ -146,6 +148,7 @@ impl Container {
             dirs,
             state: watch::channel(record.state).0,
             operation: Arc::default(),
+            open_roots: Arc::default(),
             restarts: tokio::sync::RwLock::default(),
             is_removed: AtomicBool::new(false),
             cgroup_lock: Mutex::default(),
@@ -185,6 +188,11 @@ impl Container {
                 change(running);
             }
         });
+    }
+
+    /// Waits until nothing uses the root of the previous run. Two mounts of it would not see each other's changes.
+    pub(super) async fn await_closed_roots(&self) {
+        drop(self.open_roots.write().await);
     }
 
     /// Waits for other operations to finish. Fails if one of them has removed the container.

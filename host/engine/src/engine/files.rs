@@ -75,6 +75,7 @@ struct ContainerFiles {
     mounted_directories: Vec<fs::File>,
     /// `None` if the container runs.
     stopped: Option<Arc<StoppedMounts>>,
+    _running: Option<tokio::sync::OwnedRwLockReadGuard<()>>,
 }
 
 /// The mounts of a stopped container. All accesses share them, so that one can wait for the output of another.
@@ -304,12 +305,15 @@ impl Files {
             fs::File::open(container.dirs.rootfs()).map_err(disk_error(operation))
         };
         if container.require_running().is_ok() {
+            let _running = Some(container.open_roots.clone().read_owned().await);
             let root = open_root();
             // Check for an exit only after opening `root`. If the container still runs now, `root`
             // refers to its mounted file system, and stays valid even after an unmount.
-            if !container.has_exited() {
-                return Ok(ContainerFiles { container, root: root?, mounted_directories: Vec::new(), stopped: None });
+            if container.require_running().is_ok() && !container.has_exited() {
+                let mounted_directories = Vec::new();
+                return Ok(ContainerFiles { container, root: root?, mounted_directories, stopped: None, _running });
             }
+            drop((root, _running));
             let mut state = container.watch_state();
             // Wait until the exit is recorded. `wait_for` cannot fail, because `container` owns the
             // channel's sender.
@@ -319,7 +323,7 @@ impl Files {
         }
         let stopped = Some(self.mount_stopped(&container).await?);
         let root = open_root()?;
-        Ok(ContainerFiles { container, root, mounted_directories: Vec::new(), stopped })
+        Ok(ContainerFiles { container, root, mounted_directories: Vec::new(), stopped, _running: None })
     }
 
     async fn mount_stopped(&self, container: &Arc<Container>) -> Result<Arc<StoppedMounts>, EngineError> {
@@ -337,6 +341,7 @@ impl Files {
         }
 
         let operation = container.begin_operation().await?;
+        container.await_closed_roots().await;
         let rootfs = tokio::task::block_in_place(|| self.mounter.mount_rootfs(container))?;
         let shares = self.volumes.mount_shares_for(container);
         let shares = shares.map_err(disk_error(format!("mounting the volumes of container {}", container.id)))?;

@@ -132,6 +132,7 @@ impl Launcher {
             let addresses = endpoints.first().map_or_else(|| vec![address.into()], Endpoint::addresses);
             move || prepare(&container, &config, &layers, &addresses, external)
         };
+        container.await_closed_roots().await;
         tokio::task::spawn_blocking(prepared).await.map_err(io::Error::other)??;
         let started_at = now();
         let listener = container.listen_for_clients()?;

@@ -190,6 +190,18 @@ fn changed_applications(draft: &Draft<'_>) -> Vec<Application> {
     applications.filter(|found| found.original().is_none()).map(|found| Application::clone(found)).collect()
 }
 
+/// Replaces the ports in `recorded` that have the number of a changed one. A range can have thousands of ports.
+fn record_ports(recorded: &mut Vec<(String, PortConfig)>, before: &EntryPoints, after: &EntryPoints) {
+    let number =
+        |(_, port): &(String, PortConfig)| (port.frontend(), (port.published_port == 0).then_some(port.target_port));
+    let mut known: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    before.ports.iter().for_each(|port| known.entry(number(port)).or_default().push(port));
+    let is_changed = |port: &&_| known.get(&number(port)).is_none_or(|same| !same.contains(port));
+    let changed = BTreeMap::from_iter(after.ports.iter().filter(is_changed).map(|port| (number(port), port)));
+    recorded.retain(|port| !changed.contains_key(&number(port)));
+    recorded.extend(changed.into_values().cloned());
+}
+
 /// Adds the routes and ports that an admin's command has changed to [`Application::admin_protection`].
 pub(super) fn record(draft: &mut Draft<'_>) -> Result<(), ControlError> {
     for application in changed_applications(draft) {
@@ -203,10 +215,7 @@ pub(super) fn record(draft: &mut Draft<'_>) -> Result<(), ControlError> {
             recorded.routes.retain(|(_, route)| route.address() != changed.1.address());
             recorded.routes.push(changed.clone());
         }
-        for changed in after.ports.iter().filter(|&port| !before.ports.contains(port)) {
-            recorded.ports.retain(|(_, port)| !port.has_number_of(&changed.1));
-            recorded.ports.push(changed.clone());
-        }
+        record_ports(&mut recorded.ports, &before, &after);
 
         if recorded != application.admin_protection {
             draft.put(Application { admin_protection: recorded, ..application })?;

@@ -290,6 +290,10 @@ fn application_is_refused_whole_if_its_network_can_never_hold_it() {
         lab.update(ROOT, "big_web0", edit).map(drop).map_err(|error| error.message.contains("addresses"))
     };
     assert_eq!([scale(14, 0), scale(15, 0), scale(1000, 7), scale(1000, 8)], [Ok(()), Err(true), Ok(()), Err(true)]);
+
+    let routed = ServiceSpec { mode: ServiceMode::Replicated { replicas: 254 }, ..web("", "", &route("big.test", "")) };
+    let error = lab.run(ROOT, Command::CreateService { application: None, spec: routed }).unwrap_err();
+    assert!(error.message.starts_with("network ingress"), "{error}");
 }
 
 #[test]

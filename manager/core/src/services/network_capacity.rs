@@ -1,13 +1,14 @@
 //! Refuses services that their networks could never hold.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use skep_model::{IpSubnet, Network, Object, Service, ServiceMode};
 use skep_tables::{Action, Key, Tables, Transaction};
 
 use crate::outcome::{ControlError, ControlErrorKind};
-use crate::services::allocator::networks_of_service;
+use crate::services::allocator::{ingress, networks_of_service};
 
 /// Fails if a transaction asks for more addresses in a network, and for more than it has. `after` is its result.
 pub(crate) fn check(before: &Tables, after: &Tables, transaction: &Transaction) -> Result<(), ControlError> {
@@ -16,7 +17,7 @@ pub(crate) fn check(before: &Tables, after: &Tables, transaction: &Transaction) 
         let (Action::Create(Object::Service(service)) | Action::Update(Object::Service(service))) = action else {
             continue;
         };
-        for network in networks_of_service(after, &service.spec) {
+        for network in networks_of_tasks(after, service) {
             let old = before.services.get(service.id).map_or(0, |old| demand(before, old, network));
             if demand(after, service, network) > old {
                 grown.insert(network.id);
@@ -43,14 +44,21 @@ fn capacity(network: &Network) -> u64 {
 }
 
 fn total_demand(tables: &Tables, network: &Network) -> u64 {
-    let key = if network.spec.ingress { Key::Ingress } else { Key::Network(network.id) };
-    tables.services.find(key).map(|service| demand(tables, service, network)).sum()
+    let keys = if network.spec.ingress { vec![Key::Ingress, Key::Routes] } else { vec![Key::Network(network.id)] };
+    let services =
+        BTreeMap::from_iter(keys.into_iter().flat_map(|key| tables.services.find(key)).map(|it| (it.id, it)));
+    services.values().map(|service| demand(tables, service, network)).sum()
+}
+
+/// The tasks of a service with a route also join the ingress network.
+fn networks_of_tasks<'a>(tables: &'a Tables, service: &'a Service) -> impl Iterator<Item = &'a Arc<Network>> {
+    networks_of_service(tables, &service.spec).chain(service.spec.mesh_ports().next().and_then(|_| ingress(tables)))
 }
 
 /// Returns the number of addresses that a service certainly needs. The tasks of jobs and of global services come and go.
 fn demand(tables: &Tables, service: &Service, network: &Network) -> u64 {
     let spec = &service.spec;
-    if service.removed || networks_of_service(tables, spec).all(|joined| joined.id != network.id) {
+    if service.removed || networks_of_tasks(tables, service).all(|joined| joined.id != network.id) {
         return 0;
     }
     let vip = service.endpoint.virtual_ips.iter().find(|vip| vip.network == network.id);

@@ -72,7 +72,8 @@ pub(super) fn check_service(tables: &Tables, application: &Application, spec: &S
 
     // A published port takes the connections of any program on any host.
     for wanted in endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports).map(PortGrant::of) {
-        if !application.grants.ports.iter().any(|granted| granted.covers(wanted)) {
+        let all = &application.grants.ports;
+        if !all.contains(&wanted) && !all.iter().any(|granted| granted.covers(wanted)) {
             let name = &application.name;
             return Err(format!(
                 "publishes a port that was not granted: an admin can run 'skep app update -p {name} --port-add {wanted}'"
