@@ -76,8 +76,10 @@ fn leader_with_another_state_is_named_and_gets_a_new_copy() {
     let cluster = TestCluster::swarm(3, 3);
     let [first, odd, third] = [1, 2, 3].map(|number| cluster.host(number));
     create_config(&cluster);
-    // The manager that stops last has the whole log, so it can win the next election.
-    [third, first, odd].into_iter().for_each(Host::stop_daemon);
+    // The third manager misses a write, so only the odd one can win the next election.
+    third.stop_daemon();
+    odd.ok(&["config", "create", "later", "/etc/hostname"]);
+    [first, odd].into_iter().for_each(Host::stop_daemon);
     falsify_label(odd);
     third.start_daemon_with_slow_elections();
     odd.start_daemon();
