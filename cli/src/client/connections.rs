@@ -1,4 +1,4 @@
-//! Keeps connections to a remote daemon for further requests. A new SSH connection takes about ten round trips.
+//! Keeps connections to a remote daemon for further requests. A new SSH connection takes many round trips.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use hyper_util::rt::TokioIo;
 use crate::endpoint::DaemonStream;
 use crate::pipes::Body;
 
-/// The time after its last response until which a connection is used again. It is short, because a request would hang on
+/// How long after its last response a connection may be reused. This is short, because a request would hang on
 /// a connection that has died silently, for example when a laptop has changed its network.
 const IDLE_MAX: Duration = Duration::from_secs(2);
 

@@ -48,6 +48,10 @@ pub(super) async fn upload(
         ) {
             Ok(Some(image)) => image,
             Ok(None) => continue,
+            // On another machine, a bind mount of the same path would not have these files.
+            Err(error) if client.socket().is_none() && is_permission_denied(&error) => {
+                return Err(error.context(format!("cannot upload {}", source.display())));
+            }
             Err(error) => {
                 project.warnings.push(format!("cannot upload {}: {error:#}", source.display()));
                 continue;
@@ -63,6 +67,10 @@ pub(super) async fn upload(
         project.mount_image(&source, &name, &subpath);
     }
     Ok(())
+}
+
+fn is_permission_denied(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<std::io::Error>().is_some_and(|cause| cause.kind() == std::io::ErrorKind::PermissionDenied)
 }
 
 /// Returns the images that the running services have in place of `source`, each with the time of its files.

@@ -49,18 +49,18 @@ pub(super) async fn prepare(
     // Pull first. Otherwise, only the later services with the same tag would get the new image.
     let mut pulled = Vec::new();
     for service in &project.services {
-        let wish = wish_of(service);
+        let settings = image_settings(service);
         if uses_local_image(default, service)
-            && !pinned.contains_key(&wish.0)
-            && !is_builtin(&wish.0)
-            && !pulled.contains(&wish)
+            && !pinned.contains_key(&settings.0)
+            && !is_builtin(&settings.0)
+            && !pulled.contains(&settings)
         {
-            pull_by_policy(client, service, &wish.0).await?;
-            pulled.push(wish);
+            pull_by_policy(client, service, &settings.0).await?;
+            pulled.push(settings);
         }
     }
 
-    // Each question to the daemon takes a round trip, so services with the same image share the answer.
+    // Look up each image only once, because each request takes a round trip.
     let mut chosen = Vec::new();
     for index in 0..project.services.len() {
         project.inherit_volumes(index);
@@ -69,16 +69,16 @@ pub(super) async fn prepare(
         let taken: Vec<String> = mounts.map(|mount| mount.source.clone()).collect();
         let service = &mut project.services[index];
         let existing = deployed.iter().find(|existing| existing.spec.name == service.name());
-        let wish = wish_of(service);
-        let known = chosen.iter().find(|(earlier, _)| *earlier == wish).map(|(_, choice)| choice);
-        let (name, image) = match (known, pinned.get(&wish.0)) {
+        let settings = image_settings(service);
+        let known = chosen.iter().find(|(earlier, _)| *earlier == settings).map(|(_, choice)| choice);
+        let (name, image) = match (known, pinned.get(&settings.0)) {
             (Some(choice), _) => Clone::clone(choice),
             (None, Some(name)) if name.contains("@sha256:") => (name.clone(), find(client, name).await?),
             (None, Some(name)) => (name.clone(), None),
             (None, None) => choose(client, default, service).await?,
         };
         if known.is_none() {
-            chosen.push((wish, (name.clone(), image.clone())));
+            chosen.push((settings, (name.clone(), image.clone())));
         }
         service.task_mut().container.image = name;
         if must_be_healthy.contains(&service.spec.name)
@@ -99,8 +99,8 @@ pub(super) async fn prepare(
     Ok(())
 }
 
-/// Returns all that decides the image of a service: its tag, its policy, and whether it is built.
-fn wish_of(service: &ComposeService) -> (String, PullPolicy, bool) {
+/// Returns the settings that select a service's image: its tag, its pull policy, and whether it is built.
+fn image_settings(service: &ComposeService) -> (String, PullPolicy, bool) {
     (with_default_tag(&service.image), service.pull_policy, service.build.is_some())
 }
 
