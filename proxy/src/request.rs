@@ -64,7 +64,7 @@ impl<'a> LoggedRequest<'a> {
         }
     }
 
-    /// Returns the route, unless the client got its maintenance page, which is no error.
+    /// Returns the route whose metrics count this request. Maintenance pages are not counted.
     fn counted_route(&self) -> Option<&'a ActiveRoute> {
         let is_answered_by_proxy = self.status != CLIENT_CLOSED_REQUEST && !self.is_from_task;
         self.route.filter(|route| route.pause().is_none() || !is_answered_by_proxy)

@@ -1,6 +1,7 @@
-//! Rebuilds a request without a body from the bytes that were sent, so that it can go to another task.
+//! Supports retries of requests that have no body.
 //!
-//! hyper consumes each request. Few are ever repeated, and keeping their bytes costs far less than a copy of their headers.
+//! hyper consumes a request when it sends it. Instead of cloning the headers of every request, the proxy keeps the bytes
+//! that hyper writes, and parses them only if it has to retry.
 
 use std::io::{self, Cursor, IoSlice};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

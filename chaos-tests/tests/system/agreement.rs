@@ -76,7 +76,7 @@ fn leader_with_another_state_is_named_and_gets_a_new_copy() {
     let cluster = TestCluster::swarm(3, 3);
     let [first, odd, third] = [1, 2, 3].map(|number| cluster.host(number));
     create_config(&cluster);
-    // The third manager misses a write, so only the odd one can win the next election.
+    // `third` misses a write, so its log is too short to win the next election against `odd`.
     third.stop_daemon();
     odd.ok(&["config", "create", "later", "/etc/hostname"]);
     [first, odd].into_iter().for_each(Host::stop_daemon);

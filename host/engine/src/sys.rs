@@ -318,7 +318,7 @@ pub struct HeapTrimmer {
     /// The resident memory in bytes at the previous call, and its lowest value since the last trim.
     previous: usize,
     lowest: usize,
-    /// The time from which a trim is due even if the memory has not grown.
+    /// The time of the next periodic trim.
     due: Option<Instant>,
 }
 

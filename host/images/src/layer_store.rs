@@ -242,7 +242,7 @@ impl LayerStore {
                 );
             }
         };
-        // If no thread can be started, the layers stay unmarked, which is safe.
+        // If the thread cannot start, the layers are not marked as synced. The next start then unpacks them again.
         drop(std::thread::Builder::new().name("sync-layers".into()).spawn(sync_later));
         Ok(())
     }

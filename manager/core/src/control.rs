@@ -459,7 +459,8 @@ pub fn change(
         Command::RollBackApplication { name, .. } => Some(name.clone()),
         _ => None,
     };
-    // A way back must stay open, and one command of the autoscaler is for all services.
+    // Never block a cancellation or the rollback of an application. The autoscaler scales all services in one command,
+    // so one full network would block them all.
     let must_fit = !cancels && !matches!(command, Command::Autoscale { .. } | Command::RollBackApplication { .. });
     let outcome = match command {
         Command::Deploy { deployment } if awaits_data => {

@@ -187,7 +187,7 @@ enum LastPlan {
 /// Runs the orchestrator after each change of the store, and at the time that it has requested in its last plan.
 async fn orchestrate(runner: Runner, store: Store, verifies_plans: bool) {
     let make_plan = if verifies_plans { Planner::plan_and_verify } else { Planner::plan };
-    // The lock only lets the closure change the state.
+    // The mutex is never contended. It only lets the `Fn` closure change the state.
     let state = Mutex::new((Planner::default(), LastPlan::Written));
     let round = || async {
         let (planner, last) = &mut *state.lock().await;

@@ -2,7 +2,7 @@
 
 /// The most YAML values of a project, after its aliases, `include` and `extends` are resolved.
 pub(crate) const VALUES_MAX: usize = 200_000;
-/// The most bytes of all keys and values of a project, likewise.
+/// The maximum total length of a project's keys and strings in bytes, also after `include` and `extends`.
 pub(crate) const TEXT_LEN_MAX: usize = 64 << 20;
 /// The most ports of a service, after its ranges are resolved.
 pub(crate) const PORTS_MAX: usize = 65_536;

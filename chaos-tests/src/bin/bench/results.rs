@@ -87,7 +87,7 @@ pub(crate) fn record(what: &str, subject: &str, value: f64, unit: Unit) {
     record_rounds(what, subject, vec![value], unit);
 }
 
-/// Measures all contestants in turn, several times, so that noise on this machine affects them equally.
+/// Runs several rounds, and measures each contestant once per round. A slow period then affects all of them.
 pub(crate) fn record_in_turns(what: &str, unit: Unit, mut contestants: Vec<Contestant<'_>>) {
     let mut values = vec![Vec::new(); contestants.len()];
     for _ in 0..ROUNDS {

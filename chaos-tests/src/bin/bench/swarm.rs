@@ -103,6 +103,7 @@ pub(crate) fn busy_stop() {
         nix::unistd::sync();
         std::thread::scope(|scope| {
             scope.spawn(|| host.ok(&[&["exec", "db"], work].concat()));
+            // Let unwritten data build up.
             std::thread::sleep(Duration::from_secs(5));
             scale(daemon, 0)
         })
@@ -114,7 +115,7 @@ pub(crate) fn busy_stop() {
     record_in_turns("stop a task next to a busy PostgreSQL", Unit::Seconds, contestants);
 }
 
-/// Creates the service `sleeper`, whose tasks stop at once.
+/// Creates the service `sleeper`, with SIGKILL as its stop signal.
 fn create_sleeper(daemon: &Daemon<'_>) {
     let create = ["service", "create", "-d", "--no-resolve-image", "--stop-signal", "KILL", "--name", "sleeper"];
     daemon.run(&[&create[..], &SLEEPER].concat());

@@ -1,4 +1,4 @@
-//! Lets blocking work for many containers take turns, so that it does not get a thread for each.
+//! Limits how many blocking operations run at once. Otherwise, removing 500 containers would start 500 threads.
 
 use std::io;
 use std::time::Duration;
