@@ -14,6 +14,8 @@ use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE};
 use serde::{Deserialize, Serialize};
 use skep_api_types::system::AuthConfig;
 
+use crate::output::print_warning;
+
 /// Name of the built-in context, which is configured by command-line options and environment
 /// variables.
 pub(crate) const DEFAULT_CONTEXT: &str = "default";
@@ -118,7 +120,7 @@ impl DockerCliConfig {
     /// Returns the `X-Registry-Auth` header for requests about an image, or `None` if the user is
     /// not logged in to its registry.
     pub(crate) fn header_for_image(image: &str) -> anyhow::Result<Option<String>> {
-        let found = Self::load()?.find(&registry_of(image))?;
+        let found = Self::load()?.find_or_warn(&registry_of(image));
         found.map(|auth| Ok(BASE64_URL_SAFE.encode(serde_json::to_vec(&auth)?))).transpose()
     }
 
@@ -128,7 +130,7 @@ impl DockerCliConfig {
         let registries: BTreeSet<_> = config.content.auths.keys().chain(config.content.cred_helpers.keys()).collect();
         let mut all = BTreeMap::new();
         for registry in registries {
-            if let Some(auth) = config.find(registry)? {
+            if let Some(auth) = config.find_or_warn(registry) {
                 all.insert(registry, auth);
             }
         }
@@ -138,6 +140,12 @@ impl DockerCliConfig {
     fn helper(&self, registry: &str) -> Option<&str> {
         let name = self.content.cred_helpers.get(registry).unwrap_or(&self.content.creds_store);
         Some(name.as_str()).filter(|name| !name.is_empty())
+    }
+
+    /// Like Docker's client, goes on without credentials if they cannot be read. The image may be public, or not needed.
+    fn find_or_warn(&self, registry: &str) -> Option<AuthConfig> {
+        let warn = |error: &anyhow::Error| print_warning(format!("going on without a login for {registry}: {error:#}"));
+        self.find(registry).inspect_err(warn).ok()?
     }
 
     fn find(&self, registry: &str) -> anyhow::Result<Option<AuthConfig>> {
@@ -154,7 +162,11 @@ impl DockerCliConfig {
                 AuthConfig { username, password: secret, serveraddress, ..AuthConfig::default() }
             }));
         }
-        let Some(RegistryAuthEntry { auth, identitytoken, .. }) = self.content.auths.get(registry) else {
+        // Other tools write a URL as the key, such as `https://ghcr.io/v1/`.
+        let by_url =
+            || self.content.auths.iter().find(|(key, _)| registry_key(key) == registry).map(|(_, entry)| entry);
+        let Some(RegistryAuthEntry { auth, identitytoken, .. }) = self.content.auths.get(registry).or_else(by_url)
+        else {
             return Ok(None);
         };
         if !identitytoken.is_empty() {
@@ -227,7 +239,8 @@ fn run_helper(helper: &str, verb: &str, input: &str) -> anyhow::Result<Option<St
     let program = format!("docker-credential-{helper}");
     let result =
         Command::new(&program).arg(verb).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().and_then(|mut child| {
-            child.stdin.take().map_or(Ok(()), |mut stdin| stdin.write_all(input.as_bytes()))?;
+            // A helper need not read its input.
+            drop(child.stdin.take().map(|mut stdin| stdin.write_all(input.as_bytes())));
             child.wait_with_output()
         });
     let output =

@@ -16,11 +16,10 @@ use std::sync::{Mutex, MutexGuard};
 use console::{StyledObject, Term, measure_text_width};
 use serde::Serialize;
 use serde_json::Value;
-use skep_model::Timestamp;
+use skep_model::{Timestamp, escape};
 use table::Table;
 
 pub(crate) use self::report::{OutputArg, format_time};
-use crate::client::escape;
 
 /// Whether the command continues after its standard output was closed.
 static CONTINUES_WITHOUT_READER: AtomicBool = AtomicBool::new(false);
@@ -433,7 +432,7 @@ pub(crate) fn print_error(error: &anyhow::Error) {
 
 /// Prints a warning to standard error, unless this process has printed it before, or it is muted.
 pub(crate) fn print_warning(text: impl Display) {
-    let text = text.to_string();
+    let text = Vec::from_iter(text.to_string().lines().map(escape_controls)).join("\n");
     if printed_warnings().insert(text.clone()) && !MUTED_WARNINGS.get().is_some_and(|muted| muted.contains(&text)) {
         print_note(format!("{} {text}", Tone::Busy.paint("warning:").bold().for_stderr()));
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-use http::header::{CONNECTION, HOST, TRANSFER_ENCODING};
+use http::header::{AUTHORIZATION, CONNECTION, COOKIE, HOST, TRANSFER_ENCODING};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
@@ -44,6 +44,7 @@ struct LoggedRequest<'a> {
     host: &'a str,
     uri: &'a Uri,
     logs_query: bool,
+    has_credentials: bool,
     route: Option<&'a ActiveRoute>,
     is_start_page: bool,
     status: u16,
@@ -98,6 +99,7 @@ impl Drop for LoggedRequest<'_> {
             has_query: uri.query().is_some(),
             route: buffers.join(address),
             task_wait,
+            has_credentials: self.has_credentials,
         });
     }
 }
@@ -139,6 +141,7 @@ impl Client {
             host: host.as_deref().unwrap_or_default(),
             uri: &uri,
             logs_query: routing.logs_queries,
+            has_credentials: head.headers.contains_key(COOKIE) || head.headers.contains_key(AUTHORIZATION),
             route: None,
             is_start_page: false,
             status: CLIENT_CLOSED_REQUEST,

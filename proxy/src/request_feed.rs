@@ -52,6 +52,9 @@ pub struct RequestRecord {
     /// The time for which the request had been waiting for a task when it ended, or got the headers of its response.
     /// `None` if the proxy was waiting for the client's upload.
     pub task_wait: Option<Duration>,
+    /// Whether the request has a cookie or a password.
+    #[added]
+    pub has_credentials: bool,
 }
 
 /// The next records of a proxy.

@@ -16,6 +16,7 @@ use crate::metrics::RouteMetrics;
 use crate::request_feed::RequestFeed;
 use crate::routing::{Routing, RoutingBuilder};
 use crate::timeout::ServerTimeouts;
+use crate::tls::placeholder_certificate;
 
 pub(crate) struct SharedState {
     pub(crate) routing: ArcSwap<Routing>,
@@ -91,7 +92,16 @@ impl SharedState {
 
 impl ResolvesServerCert for SharedState {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.routing.load().certificate(hello.server_name()?.trim_end_matches('.')).cloned()
+        // Load balancers send no name, and check nothing. A real certificate would tell scanners which domain is served here.
+        let Some(name) = hello.server_name() else { return placeholder_certificate() };
+        let name = name.trim_end_matches('.');
+        let routing = self.routing.load();
+        match routing.certificate(name) {
+            Some(certificate) => Some(certificate.clone()),
+            // A CDN may redirect the challenge for the first certificate to HTTPS.
+            None if routing.routes.of_host(name).any(|active| !active.as_ref().http_only) => placeholder_certificate(),
+            None => None,
+        }
     }
 }
 

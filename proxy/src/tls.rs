@@ -27,7 +27,6 @@ pub(crate) fn acceptor(
     certificates: Arc<dyn ResolvesServerCert>,
     tickets: Arc<dyn ProducesTickets>,
 ) -> io::Result<TlsAcceptor> {
-    let certificates = Arc::new(WithFallback { certificates, fallback: nameless_certificate()? });
     let configure = move |provider| {
         let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
         let mut config = builder.with_no_client_auth().with_cert_resolver(certificates.clone());
@@ -60,27 +59,13 @@ pub(crate) fn avoid_broken_http2(hello: &ClientHello<'_>, mut config: Arc<Server
     config
 }
 
-/// Creates the certificate for clients that send no name (SNI), such as load balancers. These do not
-/// check it. A real certificate would tell anybody who scans addresses which domain is served here.
-fn nameless_certificate() -> io::Result<Arc<CertifiedKey>> {
-    let issued = rcgen::generate_simple_self_signed(["skep.invalid".to_owned()]).map_err(io::Error::other)?;
-    parse((issued.cert.pem() + &issued.signing_key.serialize_pem()).as_bytes()).map_err(io::Error::other)
-}
-
-/// The certificates of routes, and one for clients that send no name.
-#[derive(Debug)]
-struct WithFallback {
-    certificates: Arc<dyn ResolvesServerCert>,
-    fallback: Arc<CertifiedKey>,
-}
-
-impl ResolvesServerCert for WithFallback {
-    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        match hello.server_name() {
-            Some(_) => self.certificates.resolve(hello),
-            None => Some(Arc::clone(&self.fallback)),
-        }
-    }
+/// Returns a self-signed certificate that names no domain of the cluster.
+pub(crate) fn placeholder_certificate() -> Option<Arc<CertifiedKey>> {
+    static CERTIFICATE: LazyLock<Option<Arc<CertifiedKey>>> = LazyLock::new(|| {
+        let issued = rcgen::generate_simple_self_signed(["skep.invalid".to_owned()]).ok()?;
+        parse((issued.cert.pem() + &issued.signing_key.serialize_pem()).as_bytes()).ok()
+    });
+    CERTIFICATE.clone()
 }
 
 /// Returns the connector for tasks that speak HTTPS. It accepts any certificate: tasks usually have a

@@ -27,9 +27,10 @@ use self::report::Report;
 use crate::memory;
 
 const TUNNEL_INTERVAL: Duration = Duration::from_secs(2);
-/// The interval of the tests of memory and DNS.
-const SLOW_INTERVAL: Duration = Duration::from_secs(15);
-/// The number of those tests in a row that must fail.
+const MEMORY_INTERVAL: Duration = Duration::from_secs(15);
+/// An outage of DNS must be known before the requests that it fails can roll a release back, which takes 15 s.
+const DNS_INTERVAL: Duration = Duration::from_secs(4);
+/// The number of tests of memory or DNS in a row that must fail.
 const FAILURES_MIN: u32 = 3;
 /// The number of silent nodes that a condition names.
 const PEERS_MAX: usize = 16;
@@ -86,7 +87,7 @@ async fn test_tunnels(overlay: Arc<Overlay>, mut report: Report) {
 async fn test_memory(engine: Arc<Engine>, mut report: Report) {
     let mut failures = 0;
     loop {
-        sleep(SLOW_INTERVAL).await;
+        sleep(MEMORY_INTERVAL).await;
         failures = if memory::is_short() { failures + 1 } else { 0 };
         if failures == 0 {
             report.set(None);
@@ -101,11 +102,15 @@ async fn test_memory(engine: Arc<Engine>, mut report: Report) {
 
 async fn test_dns(mut report: Report) {
     // A host without access to the internet may never have had DNS, and not need it.
-    let mut failures = None;
+    let mut has_worked = false;
     loop {
-        sleep(SLOW_INTERVAL).await;
-        failures = if skep_name_server::upstream_answers().await { Some(0) } else { failures.map(|count| count + 1) };
-        report.set((failures >= Some(FAILURES_MIN)).then(|| Condition::new("its DNS servers have stopped answering")));
+        let mut answers = false;
+        for _ in 0..FAILURES_MIN {
+            answers = answers || skep_name_server::upstream_answers().await;
+        }
+        has_worked |= answers;
+        report.set((has_worked && !answers).then(|| Condition::new("its DNS servers have stopped answering")));
+        sleep(DNS_INTERVAL).await;
     }
 }
 

@@ -15,6 +15,48 @@ use skep_overlay_net::Overlay;
 
 use crate::listening;
 
+/// The parts of a node's description that an admin or a provider can change while the daemon runs.
+#[derive(Debug, PartialEq, Eq)]
+pub struct HostFacts {
+    hostname: String,
+    nano_cpus: skep_model::units::NanoCpus,
+    memory_bytes: ByteSize,
+    has_docker: bool,
+}
+
+impl HostFacts {
+    #[must_use]
+    pub fn read() -> Self {
+        let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+        Self {
+            hostname: skep_engine::host_name(),
+            nano_cpus: skep_model::units::NanoCpus(i64::try_from(cpus).unwrap_or(1) * 1_000_000_000),
+            memory_bytes: ByteSize(skep_engine::memory_total()),
+            has_docker: has_docker(),
+        }
+    }
+
+    pub(crate) fn of(description: &skep_model::NodeDescription) -> Self {
+        Self {
+            hostname: description.hostname.clone(),
+            nano_cpus: description.resources.nano_cpus,
+            memory_bytes: description.resources.memory_bytes,
+            has_docker: description.has_docker,
+        }
+    }
+
+    pub fn add_to(&self, description: &mut skep_model::NodeDescription) {
+        description.hostname.clone_from(&self.hostname);
+        description.resources.nano_cpus = self.nano_cpus;
+        description.resources.memory_bytes = self.memory_bytes;
+        description.has_docker = self.has_docker;
+    }
+}
+
+pub(crate) fn has_docker() -> bool {
+    skep_docker::Installation::find().is_some_and(|docker| docker.has_data())
+}
+
 /// The change of a disk's usage, in percent, that a node reports. Each report is an entry in Raft's log.
 const DISK_STEP: u8 = 2;
 /// Maximum number of conflicts that a node reports. Finding the program of each reads all open files.

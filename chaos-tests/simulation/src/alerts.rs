@@ -35,16 +35,20 @@ impl Inbox {
 }
 
 impl AlertSender for Inbox {
-    fn send<'a>(&'a self, _: &'a ReceiverSpec, message: &'a Message) -> BoxFuture<'a, Result<(), String>> {
+    fn send<'a>(&'a self, _: &'a ReceiverSpec, message: &'a Message) -> BoxFuture<'a, alerts::SendResult> {
         Box::pin(async {
             if rand::random_ratio(1, 4) {
-                return Err("the receiver is down".to_owned());
+                return Err("the receiver is down".to_owned().into());
             }
             let mut counts = self.0.lock().expect("no thread panics while holding the lock");
             counts[0] += u64::from(message.begun.iter().any(|problem| is_the_problem(&problem.title)));
             counts[1] += u64::from(message.ended.values().any(|alert| is_the_problem(&alert.title)));
-            Ok(())
+            Ok(Vec::new())
         })
+    }
+
+    fn log_in<'a>(&'a self, _: &'a ReceiverSpec) -> BoxFuture<'a, Result<(), alerts::SendError>> {
+        Box::pin(async { Ok(()) })
     }
 }
 

@@ -8,10 +8,11 @@ import subprocess
 import threading
 import time
 
-from chromium import (DAEMONS, DIRECTORY, confirm, cut_headings, find, follow, link_in, open_tunnel, screenshot, see, skep,
+from chromium import (DAEMONS, DIRECTORY, SOCKETS, confirm, cut_headings, find, follow, link_in, open_tunnel, screenshot, see, skep,
                       start_browser, text, wait)
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
+from selenium.webdriver.support.select import Select
 
 MARKUP = "<img src=x id=injected onerror=alert(1)>"
 
@@ -114,6 +115,11 @@ def search_scale_and_restart():
     find("#scale input").send_keys(Keys.ARROW_UP, Keys.ENTER)
     see("skep service scale shop_web=4")
     see("4/4")
+    # The form follows a change from elsewhere.
+    skep("service", "scale", "-d", "shop_web=2")
+    see("2/2")
+    find("#scale input").send_keys(Keys.ARROW_UP, Keys.ARROW_UP, Keys.ENTER)
+    see("4/4")
     browser.get(f"{site}/services/shop_db")
     confirm("#restart button")
     see("shutdown", ".tasks")
@@ -133,6 +139,54 @@ def type_in_a_terminal_on_another_node():
         screenshot(path)
     errors = [entry for entry in browser.get_log("browser") if entry["level"] == "SEVERE" and "/login" not in entry["message"]]
     assert not errors, errors
+
+
+def act_with_many_open_windows():
+    first = browser.current_window_handle
+    for _ in range(4):
+        browser.switch_to.new_window("window")
+        browser.get(f"{site}/services/shop_web")
+        see("GET /cart", ".lines")
+    skep("stop", "shop_web")
+    os.kill(DAEMONS[0], signal.SIGSTOP)
+    find("#scale button").click()
+    wait("the button waits", lambda: find("#scale button").value_of_css_property("pointer-events") == "none")
+    os.kill(DAEMONS[0], signal.SIGCONT)
+    see("is stopped, so no task starts", "#result")
+    browser.get(site)
+    see("not serving", "#application-shop")
+    skep("start", "shop_web")
+    for window in set(browser.window_handles) - {first}:
+        browser.switch_to.window(window)
+        browser.close()
+    browser.switch_to.window(first)
+
+
+def read_logs_and_the_audit_log():
+    skep("service", "create", "-d", "--name", "other", "--init", "busybox", "sh", "-c", "echo from elsewhere; sleep 999")
+    skep("service", "trigger", "shop_report")
+    browser.get(f"{site}/jobs")
+    see("succeeded", ".run")
+    follow(".dots a")
+    wait("the run has its output", lambda: browser.refresh() or "done" in text(".lines"))
+
+    wait("the other service has logged", lambda: "elsewhere" in skep("logs", "other"))
+    follow("nav a[href='/logs']")
+    find("[name=search]").send_keys("elsewhere")
+    Select(find("select")).select_by_visible_text("shop_db")
+    see("0 lines", ".histogram b")
+    Select(find("select")).select_by_visible_text("All services")
+    see("from elsewhere", ".lines")
+    skep("service", "rm", "other")
+
+    socket = SOCKETS[0].removeprefix("unix://")
+    subprocess.run(["curl", "-sXDELETE", "--unix-socket", socket, "http://skep/configs/missing[1-305]"], capture_output=True, check=True)
+    browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", {"width": 390, "height": 800, "deviceScaleFactor": 1, "mobile": False})
+    browser.get(f"{site}/audit-log")
+    see("failed", "tbody tr:first-child")
+    follow("#earlier")
+    see("service update shop_web Replicas 2 → 4")
+    browser.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})
 
 
 def read_all_headings_on_a_laptop():
@@ -204,8 +258,24 @@ def notice_a_release_that_was_rolled_back():
 def log_in_as_a_viewer_through_a_route():
     browser.get(link_in(skep("dashboard", "--no-open", "--route", "skep.test").splitlines()))
     see("Audit log")
+    # A logout also ends the copies of its cookie, and the terminals.
+    cookie, first = browser.get_cookies()[0], browser.current_window_handle
+    browser.switch_to.new_window("window")
+    terminal = browser.current_window_handle
+    browser.get("https://skep.test/services/shop_db/terminal")
+    see("#", ".xterm-rows")
+    browser.switch_to.active_element.send_keys("sleep 777", Keys.ENTER)
+    wait("the command runs", lambda: "sleep 777" in skep("exec", "shop_db", "ps"))
+    browser.switch_to.window(first)
     find(".bar button").click()
     see("Your token")
+    wait("the command has ended", lambda: "sleep 777" not in skep("exec", "shop_db", "ps"))
+    browser.switch_to.window(terminal)
+    see("The session has ended", ".xterm-rows")
+    browser.close()
+    browser.switch_to.window(first)
+    stolen = ["curl", "-sk", "-HHost: skep.test", f"-b{cookie['name']}={cookie['value']}", "--connect-to", "::127.0.0.1:", "https://skep.test"]
+    assert "your session has ended" in subprocess.run(stolen, capture_output=True, text=True, check=True).stdout
     screenshot("login")
     token = skep("user", "add", "support", "--role", "viewer")
     # A link from a colleague survives the login.
@@ -257,6 +327,13 @@ def lose_managers_while_looking():
     wait("the notice is gone", lambda: "No connection" not in text())
 
 
+def use_the_route_without_a_manager_until_the_session_expires():
+    browser.get("https://skep.test/login")
+    find("#token").send_keys(skep("user", "add", "night", "--role", "admin", "--expires", "20s"), Keys.ENTER)
+    see("ode n3 is down")
+    see("Your token")
+
+
 with contextlib.ExitStack() as cleanup:
     first_link = open_tunnel(cleanup)
     browser, site = start_browser(cleanup), first_link.split("/login")[0]
@@ -266,9 +343,12 @@ with contextlib.ExitStack() as cleanup:
     read_the_log_of_a_crashed_task()
     search_scale_and_restart()
     type_in_a_terminal_on_another_node()
+    act_with_many_open_windows()
+    read_logs_and_the_audit_log()
     read_all_headings_on_a_laptop()
     show_markup_as_text()
     resist_another_site()
     notice_a_release_that_was_rolled_back()
     log_in_as_a_viewer_through_a_route()
     lose_managers_while_looking()
+    use_the_route_without_a_manager_until_the_session_expires()

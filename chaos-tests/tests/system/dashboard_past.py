@@ -84,7 +84,7 @@ def click(selector):
 
 def see_everything_at_once():
     browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", {"width": 1440, "height": 790, "deviceScaleFactor": 1, "mobile": False})
-    see("No task answers shop.test", ".problem:first-child")
+    wait("the outage comes first", lambda: "No task answers shop.test" in find(".problem:first-child").get_attribute("textContent"))
     see("accounts_web", ".problem")
     # A daemon only counts the requests after its first sample, which comes up to 15 s after its start.
     wait("the requests are counted", lambda: visit("billing") or "0 %" in text("#application-billing"))

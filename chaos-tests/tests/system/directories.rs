@@ -202,3 +202,22 @@ fn deployer_can_share_an_existing_volume_but_not_double_its_database_by_accident
     ok_in(host, &dir, Some(token.trim()), "up");
     assert!(host.fails(&["service", "scale", "shop_db=2"]).contains("destroys a database"));
 }
+
+#[test]
+fn client_on_another_machine_is_refused_a_directory_that_it_cannot_read() {
+    require_root!();
+    let cluster = TestCluster::new(1);
+    let host = cluster.host(1);
+    host.start_daemon_with(&["-H", "tcp://127.0.0.1:2375"]);
+    cluster.form_swarm(1);
+    host.import_busybox();
+    let dir = write_project(host, "shop", "'./data:/conf:ro'");
+    fs::write(dir.join("data/key"), "secret").unwrap();
+    let skep = format!("setpriv --bounding-set -dac_override,-dac_read_search {}", program().display());
+    let shell = skep_chaos_tests::Terminal::new(host, dir);
+    let plan = format!("{skep} -H tcp://127.0.0.1:2375 plan");
+
+    shell.ok(&plan);
+    shell.ok("chmod 0 data/key");
+    shell.fails(&plan, "cannot upload");
+}

@@ -296,8 +296,10 @@ fn revoked_key_and_https(shop: &Shop<'_>) {
     admin.prints("skep why", "Cannot read the repository of shop");
 
     shop.push("five", "");
-    let add =
-        format!("skep git add --yes https://{}:8443/shop.git --ca-file ../git/cert.pem", shop.cluster.host(4).addr());
+    let add = format!(
+        "skep git add --yes https://{}:8443/old-name.git --ca-file ../git/cert.pem",
+        shop.cluster.host(4).addr()
+    );
     admin.prints(&format!("echo wrong | {add} --token-file -"), "has refused the login");
     admin.ok(&format!("echo open-sesame | {add} --token-file -; skep git logs -f"));
     shop.serves("shop.test", "five");

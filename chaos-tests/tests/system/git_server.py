@@ -13,6 +13,11 @@ class Handler(http.server.BaseHTTPRequestHandler):
             self.send_header("WWW-Authenticate", 'Basic realm="git"')
             self.send_header("Content-Length", "0")
             return self.end_headers()
+        if self.path.startswith("/old-name"):
+            self.send_response(301)
+            self.send_header("Location", self.path.replace("/old-name", "/shop", 1))
+            self.send_header("Content-Length", "0")
+            return self.end_headers()
         path, _, query = self.path.partition("?")
         variables = dict(os.environ, GIT_PROJECT_ROOT=root, GIT_HTTP_EXPORT_ALL="1", REQUEST_METHOD=self.command)
         variables.update(PATH_INFO=path, QUERY_STRING=query, CONTENT_TYPE=self.headers["Content-Type"] or "")

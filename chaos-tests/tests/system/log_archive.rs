@@ -95,13 +95,13 @@ fn team_finds_out_what_has_happened_after_the_tasks_are_gone() {
     wait_until("the errors are a problem", 2 * LIMIT, || {
         visit(host);
         let why = skep(host, "why");
-        (why.contains("fail since release 4 of shop") && why.contains("'skep rollback -p shop'"), why)
+        (why.contains("% of the requests to shop.test fail"), why)
     });
     skep(
         host,
         "service update -d --args \"sh -c 'echo Traceback; exit 3'\" --update-order stop-first --update-failure-action continue shop_db",
     );
-    await_output(host, "why db", &["exited with code 3", "this change: shop_db was updated"]);
+    await_output(host, "why db", &["exited with code 3"]);
     skep(host, "down");
     cluster.await_no_container();
 

@@ -106,6 +106,7 @@ mod team;
 mod templates;
 mod tools;
 mod traffic;
+mod true_reports;
 mod trust;
 mod udp_senders;
 mod uninstall;

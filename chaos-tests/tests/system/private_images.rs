@@ -139,4 +139,10 @@ fn login_of_the_cluster_serves_builds_and_tasks_and_a_missing_image_stops_nothin
     let up = "SKEP_TOKEN=$(cat ../token) SKEP_HOST=unix://$PWD/../run/users.sock skep up";
     shop.fails(up, "an admin can run 'skep registry login'");
     shop.ok(&format!("echo secret | {login} --password-stdin -p shop; {up}"));
+
+    // The password expires.
+    shop.ok("skep settings --image-check-interval 1s; sed -i s/^bee/ant/ ../registry/users");
+    shop.awaits("skep why", "10.77.0.1:5000 refuses the stored password");
+    shop.ok("sed -i s/^ant/bee/ ../registry/users");
+    shop.awaits("skep why | grep -c 'stored password'", "0");
 }

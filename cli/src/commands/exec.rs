@@ -84,7 +84,7 @@ pub(super) async fn exec(client: &Client, mut args: ExecArgs) -> anyhow::Result<
     let path = format!("/containers/{}/exec", escape(&target.container()?));
     let created: Created = client.post_json(&path, &config).await?;
     let exec = format!("/exec/{}", created.id);
-    let start = ExecStart { detach: args.detach, tty: args.tty, console_size: None };
+    let start = ExecStart { detach: args.detach, tty: args.tty, console_size: None, hang_up: false };
     if args.detach {
         client.update(&format!("{exec}/start"), &start).await?;
         return Ok(ExitCode::SUCCESS);

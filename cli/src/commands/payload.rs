@@ -21,7 +21,7 @@ use crate::converge::release::{self, RolloutArgs, application_path, origin};
 use crate::local_files::LocalFiles;
 use crate::names::current_application;
 use crate::operations;
-use crate::output::{CollectedErrors, FormatArg, ListArgs, ago, pretty, print_line, print_warning};
+use crate::output::{CollectedErrors, FormatArg, ListArgs, ago, capitalize, pretty, print_line, print_warning};
 use crate::watcher::DetachArg;
 
 #[derive(clap::Subcommand)]
@@ -50,6 +50,8 @@ pub(crate) enum ConfigCommand {
     Ls(ListArgs),
     /// Display detailed information on one or more configs
     Inspect(InspectArgs),
+    /// Replace the content of a config, and update the services that use it
+    Rotate(RotateArgs),
     /// Remove one or more configs
     Rm(RemoveArgs),
 }
@@ -89,7 +91,7 @@ pub(crate) struct RotateArgs {
     application: ApplicationArg,
     #[command(flatten)]
     wait: DetachArg,
-    /// Name of the secret
+    /// Name of the secret or config
     name: String,
     /// File with the new value, or - for standard input
     file: String,
@@ -110,7 +112,7 @@ pub(crate) async fn run_secret(client: &Client, command: SecretCommand) -> anyho
         SecretCommand::Create(args) => create(client, "secrets", args).await,
         SecretCommand::Ls(args) => list(client, "secrets", &args).await,
         SecretCommand::Inspect(args) => inspect(client, "secrets", args).await,
-        SecretCommand::Rotate(args) => rotate(client, args).await,
+        SecretCommand::Rotate(args) => rotate(client, "secret", args).await,
         SecretCommand::RotateKey(args) => super::seal::rotate_key(client, args).await,
         SecretCommand::Seal(args) => super::seal::run(client, args).await,
         SecretCommand::Rm(args) => remove(client, "secrets", args).await,
@@ -122,6 +124,7 @@ pub(crate) async fn run_config(client: &Client, command: ConfigCommand) -> anyho
         ConfigCommand::Create(args) => create(client, "configs", args).await,
         ConfigCommand::Ls(args) => list(client, "configs", &args).await,
         ConfigCommand::Inspect(args) => inspect(client, "configs", args).await,
+        ConfigCommand::Rotate(args) => rotate(client, "config", args).await,
         ConfigCommand::Rm(args) => remove(client, "configs", args).await,
     }
 }
@@ -131,27 +134,32 @@ fn read_content(file: &str) -> anyhow::Result<SecretBytes> {
     Ok(SecretBytes::new(bytes))
 }
 
-async fn rotate(client: &Client, RotateArgs { application, wait, name, file }: RotateArgs) -> anyhow::Result<()> {
+/// `kind` is `secret` or `config`.
+async fn rotate(client: &Client, kind: &str, args: RotateArgs) -> anyhow::Result<()> {
+    let RotateArgs { application, wait, name, file } = args;
     let mut interrupts = signal(SignalKind::interrupt())?;
     // The secrets of a Compose file have the application's prefix, and those of `secret create -p` do not.
     let (first, second) = match application.given()? {
         Some(owner) => (format!("{owner}_{name}"), name),
         None => (name.clone(), current_application().map_or_else(|| name.clone(), |local| format!("{local}_{name}"))),
     };
-    let secret: Payload = match client.find(&format!("/secrets/{}", escape(&first))).await? {
-        Some(secret) => secret,
-        None => client.get(&format!("/secrets/{}", escape(&second))).await?,
+    let old: Payload = match client.find(&format!("/{kind}s/{}", escape(&first))).await? {
+        Some(found) => found,
+        None => client.get(&format!("/{kind}s/{}", escape(&second))).await?,
     };
-    let name = &secret.spec.name;
+    let name = &old.spec.name;
     let request = RotateRequest { application: application.given()?, data: read_content(&file)?, origin: origin(None) };
-    let Rotation { services: users, operations } =
-        client.post_json(&format!("/skep/v1/secrets/{}/rotate", secret.id), &request).await?;
-    let updated =
-        if users.is_empty() { "No service uses it.".to_owned() } else { format!("Updating {}.", users.join(", ")) };
-    print_line(&format!("Secret {name} has a new value. {updated}"))?;
-    if let Some(application) = secret.spec.labels.get(NAMESPACE_LABEL) {
+    let Rotation { services: users, operations, is_unchanged } =
+        client.post_json(&format!("/skep/v1/{kind}s/{}/rotate", old.id), &request).await?;
+    let result = match users.join(", ").as_str() {
+        _ if is_unchanged => "already has this value.".to_owned(),
+        "" => "has a new value. No service uses it.".to_owned(),
+        users => format!("has a new value. Updating {users}."),
+    };
+    print_line(&format!("{} {name} {result}", capitalize(kind)))?;
+    if let Some(application) = old.spec.labels.get(NAMESPACE_LABEL).filter(|_| !is_unchanged) {
         print_warning(format!(
-            "the Compose file of {application} sets this secret: update its source before you deploy again"
+            "the Compose file of {application} sets this {kind}: update its source before you deploy again"
         ));
     }
     if wait.detach && !operations.is_empty() {

@@ -19,7 +19,7 @@ use serde::Serialize;
 use skep_api_types::node::Node;
 use skep_api_types::service::{CreateResponse, Service, UpdateResponse};
 use skep_api_types::task::Task;
-use skep_model::port::PortConfig;
+use skep_model::port::{PortConfig, PortRange, service_ranges};
 use skep_model::task::{RestartCondition, RestartPolicy};
 use skep_model::{ServiceMode, ServiceSpec};
 use spec::ServiceCreateArgs;
@@ -242,17 +242,13 @@ impl<'a> From<&'a Service> for ServiceRow<'a> {
             }
             ServiceMode::GlobalJob => format!(" ({completed}/{} completed)", status.desired_tasks + completed),
         };
-        let port = |port: &PortConfig| {
-            let host = port.host_ip.map_or_else(|| "*".to_owned(), |ip| ip.to_string());
-            format!("{host}:{}->{}/{}", port.published_port, port.target_port, port.protocol.as_str())
-        };
         Self {
             id: &service.id,
             name: &spec.name,
             mode: spec.mode.as_str(),
             replicas: format!("{}/{}{done}", status.running_tasks, status.desired_tasks),
             image: without_digest(&spec.task_template.container.image),
-            ports: service.endpoint.ports.iter().map(port).collect::<Vec<_>>().join(", "),
+            ports: describe_ports(&service.endpoint.ports).join(", "),
         }
     }
 }
@@ -317,11 +313,8 @@ impl TaskRow {
             1 => " (1 restart)".to_owned(),
             count => format!(" ({count} restarts)"),
         };
-        let ports = status.port_status.ports.iter();
-        let ports =
-            ports.map(|port| format!("*:{}->{}/{}", port.published_port, port.target_port, port.protocol.as_str()));
         Self {
-            ports: ports.collect::<Vec<_>>().join(","),
+            ports: describe_ports(&status.port_status.ports).join(","),
             id: if no_trunc { task.id.clone() } else { short_id(&task.id) },
             name,
             image: if no_trunc { image.clone() } else { without_digest(image).to_owned() },
@@ -451,6 +444,15 @@ async fn post_update_with_query(
     let updated: UpdateResponse = read_json(client.post_with_auth(&path, auth, spec).await?).await?;
     updated.warnings.iter().for_each(print_warning);
     Ok(())
+}
+
+/// Returns texts such as `*:8000-8099->8000-8099/udp`.
+fn describe_ports(ports: &[PortConfig]) -> Vec<String> {
+    let describe = |PortRange { kind: port, published, target }: PortRange<&PortConfig>| {
+        let host = port.host_ip.map_or_else(|| "*".to_owned(), |ip| ip.to_string());
+        format!("{host}:{published}->{target}/{}", port.protocol.as_str())
+    };
+    service_ranges(ports).into_iter().map(describe).collect()
 }
 
 async fn roll_back(client: &Client, service: &str) -> anyhow::Result<()> {

@@ -11,6 +11,7 @@ use skep_api_types::system::Info;
 use skep_api_types::task::Task;
 use skep_model::managed_volume::CopyState;
 use skep_model::owner::NAMESPACE_LABEL;
+use skep_model::port::{PortRange, service_ranges};
 use skep_model::route::Route;
 use skep_model::{Availability, TaskState};
 
@@ -34,6 +35,9 @@ pub(crate) struct StatusArgs {
     format: OutputArg,
     #[command(flatten)]
     application: ApplicationArg,
+    /// Exit with code 1 if there is a problem, or if the cluster does not answer
+    #[arg(long)]
+    check: bool,
 }
 
 /// The output for programs.
@@ -106,37 +110,55 @@ async fn volumes(client: &Client, users: Option<&[Service]>) -> anyhow::Result<V
     Ok(volumes)
 }
 
-pub(crate) async fn run(client: &Client, StatusArgs { format, application }: &StatusArgs) -> anyhow::Result<()> {
+pub(crate) async fn run(client: &Client, StatusArgs { format, application, check }: &StatusArgs) -> anyhow::Result<()> {
     let application = application.given()?;
     let application = application.as_deref();
-    if !format.is_for_people() {
-        return format.print(&Status::fetch(client, application).await?);
-    }
-    let info: Info = client.get("/info").await?;
+    let problems = if format.is_for_people() {
+        let info: Info = client.get("/info").await?;
+        if info.swarm.local_node_state != "active" || !info.swarm.control_available {
+            print_host(&info)?;
+            anyhow::ensure!(!check, "cannot check the cluster from this host");
+            return Ok(());
+        }
+        print_cluster(client, &info, application).await?
+    } else {
+        let status = Status::fetch(client, application).await?;
+        format.print(&status)?;
+        status.explanation.problems.len()
+    };
+    anyhow::ensure!(!check || problems == 0, "found {problems} problem{}", if problems == 1 { "" } else { "s" });
+    Ok(())
+}
+
+/// Prints the state of a host that is not a working manager.
+fn print_host(info: &Info) -> anyhow::Result<()> {
     match info.swarm.local_node_state.as_str() {
-        "active" if info.swarm.control_available => {}
         "active" => {
             print_prose("This host is a worker of a cluster. Run 'skep status' on a manager:")?;
-            return info
-                .swarm
+            info.swarm
                 .remote_managers
                 .iter()
                 .flatten()
-                .try_for_each(|manager| print_line(&format!("  {}", manager.addr)));
+                .try_for_each(|manager| print_line(&format!("  {}", manager.addr)))
         }
-        "locked" => return print_prose("This manager is locked. Enter its key with 'skep swarm unlock'."),
-        "error" => return print_line(&format!("This host is in a cluster, but has a problem: {}", info.swarm.error)),
-        _ => {
-            return print_prose(&format!(
-                "This host is not in a cluster. Running containers: {}. 'skep init' creates a cluster.",
-                info.containers_running
-            ));
-        }
+        "locked" => print_prose("This manager is locked. Enter its key with 'skep swarm unlock'."),
+        "error" => print_line(&format!("This host is in a cluster, but has a problem: {}", info.swarm.error)),
+        _ => print_prose(&format!(
+            "This host is not in a cluster. Running containers: {}. 'skep init' creates a cluster.",
+            info.containers_running
+        )),
     }
+}
+
+/// Returns the number of problems.
+async fn print_cluster(client: &Client, info: &Info, application: Option<&str>) -> anyhow::Result<usize> {
     let Explanation { mut problems, notes, totals, survival, .. } = match explanation(client, application).await {
         Ok(explanation) => explanation,
         Err(error) if is_forbidden(&error) || is_not_found(&error) => return Err(error),
-        Err(error) => return print_without_quorum(&info, &error),
+        Err(error) => {
+            print_without_quorum(info, &error)?;
+            anyhow::bail!("this manager has no leader");
+        }
     };
     match totals.filter(|it| it.nodes > NODES_MAX || it.services > SERVICES_MAX || it.desired_tasks > TASKS_MAX) {
         Some(totals) => print_totals(totals)?,
@@ -152,7 +174,8 @@ pub(crate) async fn run(client: &Client, StatusArgs { format, application }: &St
     if rest > 0 {
         print_line(&format!("- and {rest} more: 'skep why' shows all"))?;
     }
-    super::why::print_notes(&notes)
+    super::why::print_notes(&notes)?;
+    Ok(problems.len() + rest)
 }
 
 fn print_totals(totals: ClusterTotals) -> anyhow::Result<()> {
@@ -188,8 +211,7 @@ fn print_without_quorum(info: &Info, error: &anyhow::Error) -> anyhow::Result<()
         let mark = if manager.node_id == info.swarm.node_id { " (this host)" } else { "" };
         print_line(&format!("  {}{mark}", manager.addr))?;
     }
-    print_prose("\nServices keep running. Only those with x-exclusive stop, until the managers have a leader again.")?;
-    anyhow::bail!("this manager has no leader")
+    print_prose("\nServices keep running. Only those with x-exclusive stop, until the managers have a leader again.")
 }
 
 fn print_nodes(nodes: &[Node], services: &[Service], tasks: &[Task], local_id: &str) -> anyhow::Result<()> {
@@ -227,9 +249,9 @@ fn print_services(services: &[Service], nodes: &[Node], tasks: &[Task]) -> anyho
     for service in services {
         let status = service.service_status.unwrap_or_default();
         let ports = service.endpoint.ports.iter().filter(|port| port.published_port > 0);
-        let ports = ports.map(|port| {
+        let ports = service_ranges(ports).into_iter().map(|PortRange { kind: port, published, target }| {
             let host = port.host_ip.map(|ip| format!("{ip}:")).unwrap_or_default();
-            format!("{host}{}→{}/{}", port.published_port, port.target_port, port.protocol.as_str())
+            format!("{host}{published}→{target}/{}", port.protocol.as_str())
         });
         let running = if service.stopped {
             "stopped".to_owned()

@@ -10,6 +10,7 @@ use skep_api_types::event::Event;
 use skep_api_types::system::{AuthConfig, AuthResponse};
 use skep_api_types::usage::DiskUsageLists;
 use skep_api_types::volume::Volume;
+use skep_model::port::{PortRange, ranges};
 use tokio::io::AsyncWriteExt as _;
 
 use super::prune::PruneSystemArgs;
@@ -131,11 +132,12 @@ impl<'a> ContainerRow<'a> {
         };
         let command = shorten(command, COMMAND_LEN_MAX);
         let sources = mounts.iter().map(|mount| if mount.name.is_empty() { &mount.source } else { &mount.name });
-        let port = |port: &Port| {
-            let inner = format!("{}/{}", port.private_port, port.protocol);
-            port.public_port
-                .map_or_else(|| inner.clone(), |public| format!("{}->{inner}", socket(&port.ip, &public.to_string())))
-        };
+        let numbers = |port: &'a Port| ((&port.ip, &port.protocol), port.public_port.unwrap_or(0), port.private_port);
+        let ports = ranges(container.ports.iter().map(numbers)).into_iter();
+        let ports = ports.map(|PortRange { kind: (ip, protocol), published, target }| match published.first {
+            0 => format!("{target}/{protocol}"),
+            _ => format!("{}->{target}/{protocol}", socket(ip, &published.to_string())),
+        });
         Self {
             id: if no_trunc { id.clone() } else { short_id(id) },
             image: if no_trunc { image } else { without_digest(image) },
@@ -144,7 +146,7 @@ impl<'a> ContainerRow<'a> {
             running_for: age((*created).max(0).cast_unsigned()),
             status: &container.status,
             state: &container.state,
-            ports: container.ports.iter().map(port).collect::<Vec<_>>().join(", "),
+            ports: ports.collect::<Vec<_>>().join(", "),
             labels: &container.labels,
             size: bytes(container.size_rw.unwrap_or(0)),
             names: first_name(container),

@@ -138,6 +138,9 @@ pub(crate) struct AuditLogArgs {
     /// Only show entries since a time: RFC 3339, Unix time, or relative such as 24h
     #[arg(long, value_name = "TIME", default_value = "", hide_default_value = true)]
     since: String,
+    /// Only show entries before a time
+    #[arg(long, value_name = "TIME", default_value = "", hide_default_value = true)]
+    until: String,
     /// Only show the entries of this user
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     user: String,
@@ -154,11 +157,14 @@ struct AuditRow {
     node: String,
     result: &'static str,
     action: String,
+    changes: String,
 }
 
 pub(crate) async fn print_audit_log(client: &Client, args: AuditLogArgs) -> anyhow::Result<()> {
-    let query = format!("count={}&since={}&user={}", args.tail, escape(&to_timestamp(&args.since)), escape(&args.user));
-    let AuditLog { entries, missing_nodes } = client.get(&format!("/skep/v1/audit-log?{query}")).await?;
+    let [since, until] = [&args.since, &args.until].map(|time| escape(&to_timestamp(time)));
+    let query = format!("count={}&since={since}&until={until}&user={}", args.tail, escape(&args.user));
+    let AuditLog { entries, missing_nodes, has_earlier } = client.get(&format!("/skep/v1/audit-log?{query}")).await?;
+    let first_time = entries.first().map(|entry| entry.time).filter(|_| has_earlier);
     let row = |entry: AuditEntry| AuditRow {
         time: args.format.time(entry.time),
         result: entry.result(),
@@ -166,6 +172,7 @@ pub(crate) async fn print_audit_log(client: &Client, args: AuditLogArgs) -> anyh
         origin: escape_controls(&entry.origin),
         node: escape_controls(&entry.node),
         action: escape_controls(&entry.action),
+        changes: escape_controls(&entry.changes),
     };
     let columns = [
         ("Time", "TIME"),
@@ -174,8 +181,12 @@ pub(crate) async fn print_audit_log(client: &Client, args: AuditLogArgs) -> anyh
         ("Node", "NODE"),
         ("Result", "RESULT"),
         ("Action", "ACTION"),
+        ("Changes", "CHANGES"),
     ];
     args.format.print_list(&columns, entries, row)?;
+    if let Some(time) = first_time {
+        print_note(format!("There are earlier entries: add --until {time}"));
+    }
     for node in missing_nodes {
         print_warning(format!("node {} does not answer: its entries are missing", escape_controls(&node)));
     }

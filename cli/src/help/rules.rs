@@ -6,12 +6,12 @@ use crate::Cli;
 
 /// The commands that report nothing: they change something, or print a file, a key or a log as it is.
 const WITHOUT_REPORT: &str = "alert add, alert rm, alert test, app export, app update, backup init, backup key, \
-    backup now, backup prune, backup test, backup verify, completion, dashboard, demo, dns connect, dns disconnect, \
-    dns manage, down, git add, git check, git logs, git pause, git resume, git retry, git rm, image distribute, init, \
-    join, node activate, node add, node drain, node trust, operation cancel, operation watch, port-forward, \
-    preview down, recover, registry login, registry logout, report, rollback, route ca, route pause, route resume, \
-    route retry, schema, secret rotate, secret rotate-key, secret seal, service run, service trigger, setup, shutdown, \
-    swarm reconnect, uninstall, upgrade, user add, user rm, volume move, volume rename";
+    backup now, backup prune, backup test, backup verify, completion, config rotate, dashboard, demo, dns connect, \
+    dns disconnect, dns manage, down, git add, git check, git logs, git pause, git resume, git retry, git rm, \
+    image distribute, init, join, node activate, node add, node drain, node trust, operation cancel, operation watch, \
+    port-forward, preview down, recover, registry login, registry logout, report, rollback, route ca, route pause, \
+    route resume, route retry, schema, secret rotate, secret rotate-key, secret seal, service run, service trigger, \
+    setup, shutdown, swarm reconnect, uninstall, upgrade, user add, user rm, volume move, volume rename";
 
 /// Returns all commands without subcommands, each with its path.
 fn all_commands() -> Vec<(String, Command)> {

@@ -327,6 +327,9 @@ fn add_resources(outline: &mut Outline, task: &TaskSpec) {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
     use super::*;
 
     #[test]
@@ -334,5 +337,28 @@ mod tests {
         let durations = [0, 20_000_000, 1_500_000_000, 90_000_000_000, 3_600_000_000_000].map(Nanos).map(duration);
         assert_eq!(durations, ["0s", "20ms", "1.5s", "1m30s", "1h0m0s"]);
         assert_eq!([512 << 20, 25_200_000_000, 1000].map(ByteSize).map(size), ["512MiB", "23.47GiB", "1000B"]);
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 100, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn text_of_users_cannot_control_the_terminal(text in r"[\x00-\x20a\x7f-\x9f\[]{0,20}") {
+            let mut payload = Payload::default();
+            payload.spec.name.clone_from(&text);
+            payload.spec.labels.insert(text.clone(), text.clone());
+            payload.spec.data = skep_model::SecretBytes::new(text.clone().into());
+            let mut service = Service::default();
+            service.spec.labels.insert(text.clone(), text.clone());
+            let container = &mut std::sync::Arc::make_mut(&mut service.spec.task_template).container;
+            container.env.push(text.clone());
+            container.args.push(text.clone());
+            let problem = skep_model::problem::Problem { evidence: vec![text.clone()], log: vec![text], ..Default::default() };
+
+            let lines = [config(&payload).0, super::service(&service, &[]).0, crate::output::problems::details(&problem)];
+            for line in lines.concat() {
+                prop_assert!(!line.contains(|letter: char| letter.is_control() && letter != '\t'), "{line:?}");
+            }
+        }
     }
 }

@@ -17,7 +17,8 @@ pub enum BuildError {
     #[error("the build of the preview was stopped, because {0}")]
     Budget(skep_engine::Excess),
     #[error(
-        "the build was stopped, because the disk is almost full and running containers need the rest: see 'skep system df'"
+        "the build was stopped, because the disk is almost full and running containers need the rest: see what uses it \
+         with 'skep system df', then delete data or enlarge the disk. Or build the image elsewhere, and push it"
     )]
     DiskFull,
     /// The client repeats the build with these files, too.

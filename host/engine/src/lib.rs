@@ -18,7 +18,7 @@ mod volume;
 pub use container::apparmor::{check_apparmor, has_apparmor, has_selinux};
 pub use container::archive::{archive_in_main, archive_out_main};
 pub use container::cdi::{CdiError, is_cdi_name};
-pub use container::cgroup::{CgroupDriver, has_cgroup_controller, has_cgroups_v2};
+pub use container::cgroup::{CgroupDriver, Counters, has_cgroup_controller, has_cgroups_v2};
 pub use container::config::{
     BlockIoLimit, BlockIoLimitKind, CgroupLimits, ContainerConfig, ContainerLink, ContainerMount, ContainerOptions,
     HealthCheck, HostDevice, InMemoryFile, MountSource, NamespaceMode, NetworkMode, PublishedPort, RequestedSettings,

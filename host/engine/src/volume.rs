@@ -4,7 +4,7 @@ mod copies;
 mod directories;
 mod generations;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -190,6 +190,15 @@ impl VolumeStore {
         let mut volumes: Vec<_> = entries.filter_map(|entry| self.get(&entry.file_name().to_string_lossy())).collect();
         volumes.sort_by(|a, b| a.name.cmp(&b.name));
         volumes
+    }
+
+    /// Returns the names of the directories that have data, but whose record is missing or damaged.
+    pub(crate) fn list_damaged(&self, intact: &[LocalVolume]) -> BTreeSet<String> {
+        let intact = BTreeSet::from_iter(intact.iter().map(|volume| &volume.name));
+        let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+        let has_data = |name: &String| self.dir_of(name).is_some_and(|dir| dir.join(DATA).is_dir());
+        names.filter(|name| !intact.contains(name) && has_data(name) && self.get(name).is_none()).collect()
     }
 
     /// Creates a volume unless it exists. Returns whether it was created.

@@ -22,7 +22,12 @@ pub enum PullError {
     #[error("cannot push image {image:?}: {reason}")]
     Push { image: String, reason: String },
     #[error("login attempt to {registry} failed: {reason}")]
-    Login { registry: String, reason: String },
+    Login {
+        registry: String,
+        reason: String,
+        /// Whether the registry has answered that the credentials are wrong.
+        is_refused: bool,
+    },
     #[error("image {image} has no variant for {platform}; it has {variants}")]
     Platform { image: String, platform: String, variants: String },
     #[error("image {image} is damaged: {reason}")]

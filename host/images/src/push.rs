@@ -90,13 +90,15 @@ impl ImageTransfer {
         let host = skep_image_spec::name::registry_host(registry);
         let reference = Reference::with_tag(host.to_owned(), String::new(), String::new());
         let failed = |error| {
+            let is_refused =
+                matches!(&error, RegistryError::Status { status, .. } if matches!(status.as_u16(), 401 | 403));
             let reason = match error {
                 RegistryError::Status { status: status @ reqwest::StatusCode::UNAUTHORIZED, .. } => {
                     format!("unauthorized: incorrect username or password ({status})")
                 }
                 error => with_causes(&error),
             };
-            PullError::Login { registry: host.to_owned(), reason }
+            PullError::Login { registry: host.to_owned(), reason, is_refused }
         };
         let access = RegistryAccess::unrestricted(credentials.clone());
         let client =

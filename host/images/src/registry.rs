@@ -233,7 +233,8 @@ impl RegistryClient {
         bytes: &[u8],
     ) -> Result<(), RegistryError> {
         let content = |request: RequestBuilder| request.header(CONTENT_TYPE, media_type).body(bytes.to_vec());
-        self.send(Method::PUT, self.url(&format!("manifests/{tag_or_digest}")), &content).await.map(drop)
+        let url = self.url(&format!("manifests/{tag_or_digest}"));
+        self.with_retries(|| self.send(Method::PUT, url.clone(), &content)).await.map(drop)
     }
 
     async fn start_upload(&self, query: &[(&str, &str)]) -> Result<Response, RegistryError> {
@@ -241,8 +242,18 @@ impl RegistryClient {
         self.send(Method::POST, url, &|request| request.query(query).header(CONTENT_LENGTH, 0)).await
     }
 
-    /// Uploads a blob in a single `PUT` request, as containerd does.
+    /// Uploads a blob. Each attempt starts a new upload, because the registry may have stored a part of the last one.
     async fn upload(&self, digest: &Digest, len: u64, body: &(dyn Fn() -> Body + Sync)) -> Result<(), RegistryError> {
+        self.with_retries(|| self.upload_once(digest, len, body)).await
+    }
+
+    /// Uploads a blob in a single `PUT` request, as containerd does.
+    async fn upload_once(
+        &self,
+        digest: &Digest,
+        len: u64,
+        body: &(dyn Fn() -> Body + Sync),
+    ) -> Result<(), RegistryError> {
         let started = self.start_upload(&[]).await?;
         let url = header(&started, LOCATION).and_then(|location| started.url().join(location).ok());
         let url = url.ok_or_else(|| RegistryError::Invalid("the registry sent no URL for the upload".into()))?;
@@ -263,26 +274,32 @@ impl RegistryClient {
         url
     }
 
-    /// Sends a request to which `prepare` adds headers and a body. Retries `GET` and `HEAD` if the
-    /// registry or its token server is overloaded or fails temporarily. Uploads are not retried,
-    /// because the registry may have stored a part of the data.
+    /// Sends a request to which `prepare` adds headers and a body. Retries `GET` and `HEAD`.
     async fn send(
         &self,
         method: Method,
         url: Url,
         prepare: &(dyn Fn(RequestBuilder) -> RequestBuilder + Sync),
     ) -> Result<Response, RegistryError> {
+        let attempt = || self.send_authenticated(method.clone(), url.clone(), prepare);
+        if method.is_safe() { self.with_retries(attempt).await } else { attempt().await }
+    }
+
+    /// Repeats `attempt` if the registry or its token server is overloaded or fails temporarily.
+    async fn with_retries<T, F: Future<Output = Result<T, RegistryError>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, RegistryError> {
         for delay in RETRY_DELAYS {
-            let delay = match self.send_authenticated(method.clone(), url.clone(), prepare).await {
+            let delay = match attempt().await {
                 Err(RegistryError::Status { status, retry_after, .. })
-                    if method.is_safe()
-                        && matches!(status.as_u16(), 429 | 500 | 502..=504)
+                    if matches!(status.as_u16(), 429 | 500 | 502..=504)
                         && retry_after.is_none_or(|delay| delay <= RETRY_AFTER_MAX) =>
                 {
                     retry_after.unwrap_or(delay)
                 }
                 Err(RegistryError::Connection(error))
-                    if method.is_safe() && (!error.is_connect() || self.has_responded.load(Ordering::Relaxed)) =>
+                    if !error.is_connect() || self.has_responded.load(Ordering::Relaxed) =>
                 {
                     delay
                 }
@@ -290,7 +307,7 @@ impl RegistryClient {
             };
             tokio::time::sleep(delay).await;
         }
-        self.send_authenticated(method, url, prepare).await
+        attempt().await
     }
 
     /// Sends a request. After status 401, authenticates and retries once, which also replaces an

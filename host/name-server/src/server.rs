@@ -393,9 +393,13 @@ pub async fn upstream_answers() -> bool {
     // A recursive query for the name servers of the root zone (RFC 1035, section 4.1), which every resolver has in its cache.
     let [high, low]: [u8; 2] = rand::random();
     let query = [high, low, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
+    let mut asking = tokio::task::JoinSet::new();
     for resolver in host_resolvers().into_iter().take(UPSTREAMS_MAX) {
-        if let Ok(Ok(reply)) =
-            tokio::time::timeout(UPSTREAM_TIMEOUT, forward_udp(SocketAddr::new(resolver, PORT), &query)).await
+        let to = SocketAddr::new(resolver, PORT);
+        asking.spawn(async move { tokio::time::timeout(UPSTREAM_TIMEOUT, forward_udp(to, &query)).await });
+    }
+    while let Some(result) = asking.join_next().await {
+        if let Ok(Ok(Ok(reply))) = result
             && reply.get(3).is_some_and(|flags| flags & 0xf != ResponseCode::ServFail.low())
         {
             return true;

@@ -1,6 +1,7 @@
 //! Cloudflare's API, version 4: <https://developers.cloudflare.com/api/resources/dns/subresources/records/>.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use reqwest::Method;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -9,6 +10,7 @@ use skep_secret_bytes::SecretBytes;
 
 use crate::error::Error;
 use crate::record::{RecordType, Zone, normalize_name};
+use crate::request_budget::Rate;
 use crate::rest::{Api, PAGES_MAX, Service};
 
 const TTL_SECONDS_MIN: u32 = 60;
@@ -19,6 +21,8 @@ const TTL_AUTOMATIC: u32 = 1;
 static SERVICE: Service = Service {
     name: "Cloudflare",
     endpoint: "https://api.cloudflare.com/client/v4",
+    // Cloudflare allows 1,200.
+    rate: Rate { requests: 1000, period: Duration::from_secs(300) },
     needed_token: "an API token with the permissions Zone:Read and DNS:Edit for the zone",
     error_message: |body| serde_json::from_slice::<Response<IgnoredAny>>(body).ok()?.error_message(),
 };

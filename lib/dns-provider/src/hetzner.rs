@@ -9,6 +9,7 @@ use skep_secret_bytes::SecretBytes;
 
 use crate::error::Error;
 use crate::record::{RecordType, Zone, normalize_name};
+use crate::request_budget::Rate;
 use crate::rest::{Api, PAGES_MAX, Service};
 
 const TTL_SECONDS_MIN: u32 = 60;
@@ -20,6 +21,8 @@ const POLL_DELAY_MAX: Duration = Duration::from_secs(2);
 static SERVICE: Service = Service {
     name: "Hetzner",
     endpoint: "https://api.hetzner.cloud/v1",
+    // Hetzner allows 3,600 in an hour. With a shorter period, an outage cannot use up the requests for its end.
+    rate: Rate { requests: 800, period: Duration::from_secs(900) },
     needed_token: "a Read & Write token of the zone's project in the Hetzner Console",
     error_message: |body| problem_in(body).map(|problem| problem.describe()),
 };

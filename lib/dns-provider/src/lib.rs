@@ -5,20 +5,22 @@
 //! - `record` has zones, types and values.
 //! - `rfc2136`, `cloudflare`, `hetzner` and `script` are the providers.
 //! - `propagation` waits until name servers have a record.
-//! - `tcp` and `rest` send DNS messages and HTTP requests.
+//! - `tcp` and `rest` send DNS messages and HTTP requests, and `request_budget` limits their rate.
 
 mod cloudflare;
 mod error;
 mod hetzner;
 mod propagation;
 mod record;
+mod request_budget;
 mod rest;
 mod rfc2136;
 mod script;
 mod tcp;
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
 
 use skep_secret_bytes::SecretBytes;
 
@@ -33,6 +35,8 @@ use crate::script::Script;
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The time limit for a change at Hetzner, which includes waiting for a job in its queue.
 const HETZNER_CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time for which a list of zones is used again. The loss of a node changes all names at once.
+const ZONES_LIFETIME: Duration = Duration::from_secs(60);
 
 /// A provider and its credentials. An `endpoint` replaces the URL of the provider's API.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,7 +67,11 @@ pub enum Config {
 
 /// A client for one DNS provider. Each call has a time limit, and none is retried.
 #[derive(Debug)]
-pub struct Provider(Client);
+pub struct Provider {
+    client: Client,
+    /// The last list of zones, and its time.
+    zones: Mutex<Option<(Vec<Zone>, Instant)>>,
+}
 
 #[derive(Debug)]
 enum Client {
@@ -76,14 +84,15 @@ enum Client {
 impl Provider {
     /// Validates the configuration, without any I/O.
     pub fn new(config: Config) -> Result<Self, Error> {
-        Ok(Self(match config {
+        let client = match config {
             Config::Rfc2136 { server, key_name, algorithm, secret } => {
                 Client::Rfc2136(Rfc2136::new(&server, &key_name, &algorithm, &secret)?)
             }
             Config::Cloudflare { token, endpoint } => Client::Cloudflare(Cloudflare::new(&token, endpoint.as_deref())?),
             Config::Hetzner { token, endpoint } => Client::Hetzner(Hetzner::new(&token, endpoint.as_deref())?),
             Config::Script { script } => Client::Script(Script::new(script)?),
-        }))
+        };
+        Ok(Self { client, zones: Mutex::default() })
     }
 
     /// Checks the credentials without changing anything, and returns the zones that they can see.
@@ -98,18 +107,34 @@ impl Provider {
     /// Returns the most specific zone of this provider that contains `name`.
     pub async fn zone_of(&self, name: &str) -> Result<Option<Zone>, Error> {
         record::parse_name(name)?;
-        if let Client::Rfc2136(client) = &self.0 {
+        if let Client::Rfc2136(client) = &self.client {
             return within(TIMEOUT, client.zone_of(name)).await;
         }
+        let find = |zones: &[Zone]| {
+            zones.iter().filter(|zone| zone.contains(name)).max_by_key(|zone| zone.name.len()).cloned()
+        };
+        let cached = || self.zones.lock().expect("no thread panics while holding the lock");
+        if let Some(zone) =
+            cached().as_ref().filter(|(_, at)| at.elapsed() < ZONES_LIFETIME).and_then(|(zones, _)| find(zones))
+        {
+            return Ok(Some(zone));
+        }
         let zones = self.zones().await?;
-        Ok(zones.into_iter().filter(|zone| zone.contains(name)).max_by_key(|zone| zone.name.len()))
+        Ok(find(&cached().insert((zones, Instant::now())).0))
+    }
+
+    /// Checks that the credentials may change a zone: creates a TXT record, and deletes it again.
+    pub async fn check_write(&self, zone: &Zone) -> Result<(), Error> {
+        let name = format!("_skep-check.{}", zone.name);
+        self.set(zone, &name, RecordType::Txt, &["test".to_owned()].into(), 60).await?;
+        self.set(zone, &name, RecordType::Txt, &BTreeSet::new(), 60).await
     }
 
     /// Returns the values at exactly this name: never those of a wildcard that matches it, or of a CNAME's target.
     /// Addresses are in their canonical form, and texts have no quotes.
     pub async fn get(&self, zone: &Zone, name: &str, kind: RecordType) -> Result<BTreeSet<String>, Error> {
         zone.validate_member(name)?;
-        match &self.0 {
+        match &self.client {
             Client::Rfc2136(client) => within(TIMEOUT, client.get(zone, name, kind)).await,
             Client::Cloudflare(client) => within(TIMEOUT, client.get(zone, name, kind)).await,
             Client::Hetzner(client) => within(TIMEOUT, client.get(zone, name, kind)).await,
@@ -131,7 +156,7 @@ impl Provider {
     ) -> Result<(), Error> {
         zone.validate_member(name)?;
         let values = &kind.validate(values)?;
-        match &self.0 {
+        match &self.client {
             Client::Rfc2136(client) => within(TIMEOUT, client.set(zone, name, kind, values, ttl_seconds)).await,
             Client::Cloudflare(client) => within(TIMEOUT, client.set(zone, name, kind, values, ttl_seconds)).await,
             Client::Hetzner(client) => {
@@ -161,14 +186,14 @@ impl Provider {
     }
 
     const fn primary(&self) -> Option<&Rfc2136> {
-        match &self.0 {
+        match &self.client {
             Client::Rfc2136(client) => Some(client),
             Client::Cloudflare(_) | Client::Hetzner(_) | Client::Script(_) => None,
         }
     }
 
     async fn zones(&self) -> Result<Vec<Zone>, Error> {
-        match &self.0 {
+        match &self.client {
             Client::Rfc2136(client) => within(TIMEOUT, client.check()).await.map(|()| Vec::new()),
             Client::Cloudflare(client) => within(TIMEOUT, client.zones()).await,
             Client::Hetzner(client) => within(TIMEOUT, client.zones()).await,

@@ -52,9 +52,13 @@ pub(crate) fn parse_name(name: &str) -> Result<Name, Error> {
     }
 }
 
-/// Converts a name to lower case, and removes the dot at its end.
+/// Converts a name to lower case and Punycode, and removes the dot at its end.
 pub(crate) fn normalize_name(name: &str) -> String {
-    name.trim_end_matches('.').to_ascii_lowercase()
+    let encode = |label: &str| match idna::punycode::encode_str(label) {
+        Some(encoded) if !label.is_ascii() => format!("xn--{encoded}"),
+        _ => label.to_owned(),
+    };
+    Vec::from_iter(name.trim_end_matches('.').to_lowercase().split('.').map(encode)).join(".")
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

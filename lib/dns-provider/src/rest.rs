@@ -1,5 +1,9 @@
 //! A client for HTTP APIs that use JSON and a bearer token.
 
+use std::sync::{Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use reqwest::header::RETRY_AFTER;
 use reqwest::{Client, Method, RequestBuilder, StatusCode, Url};
 use serde::de::DeserializeOwned;
 use skep_errors::with_causes;
@@ -7,6 +11,7 @@ use skep_secret_bytes::SecretBytes;
 use tokio::sync::OnceCell;
 
 use crate::error::Error;
+use crate::request_budget::{Rate, RequestBudget};
 
 /// The limit for the body of a response. A larger one is an error.
 const BODY_BYTES_MAX: usize = 1 << 20;
@@ -20,6 +25,8 @@ const MESSAGE_CHARS_MAX: usize = 300;
 pub(crate) struct Service {
     pub(crate) name: &'static str,
     pub(crate) endpoint: &'static str,
+    /// Less than the provider's limit, which other programs share.
+    pub(crate) rate: Rate,
     /// The kind of token that the user should create.
     pub(crate) needed_token: &'static str,
     /// Extracts the message from the body of an error response.
@@ -32,6 +39,7 @@ pub(crate) struct Api {
     endpoint: Url,
     token: SecretBytes,
     client: OnceCell<Client>,
+    budget: Mutex<RequestBudget>,
 }
 
 impl Api {
@@ -43,7 +51,13 @@ impl Api {
         let endpoint = Url::parse(endpoint.unwrap_or(service.endpoint)).ok();
         let endpoint = endpoint.filter(|url| matches!(url.scheme(), "http" | "https"));
         let endpoint = endpoint.ok_or_else(|| Error::Invalid("invalid endpoint: must be an HTTP(S) URL".into()))?;
-        Ok(Self { service, endpoint, token: SecretBytes::new(token.to_vec()), client: OnceCell::new() })
+        Ok(Self {
+            service,
+            endpoint,
+            token: SecretBytes::new(token.to_vec()),
+            client: OnceCell::new(),
+            budget: Mutex::default(),
+        })
     }
 
     /// Starts a request for a path below the endpoint.
@@ -60,7 +74,14 @@ impl Api {
 
     /// Sends a request, and returns the response whatever its status is.
     pub(crate) async fn receive(&self, request: RequestBuilder) -> Result<(StatusCode, Vec<u8>), Error> {
+        if !self.budget().try_spend(self.service.rate, Instant::now()) {
+            return Err(Error::RateLimited { provider: self.service.name });
+        }
         let mut response = request.send().await.map_err(|error| self.unreachable(&error.without_url()))?;
+        if response.status() == StatusCode::TOO_MANY_REQUESTS {
+            let seconds = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
+            self.budget().pause(seconds.map(Duration::from_secs), Instant::now());
+        }
         let mut body = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(|error| self.unreachable(&error.without_url()))? {
             if body.len() + chunk.len() > BODY_BYTES_MAX {
@@ -92,6 +113,10 @@ impl Api {
     pub(crate) fn sanitize(&self, text: &str) -> String {
         let text = text.replace(&*String::from_utf8_lossy(self.token.expose()), "[token]");
         text.replace(char::is_control, " ").chars().take(MESSAGE_CHARS_MAX).collect()
+    }
+
+    fn budget(&self) -> MutexGuard<'_, RequestBudget> {
+        self.budget.lock().expect("no thread panics while holding the lock")
     }
 
     async fn build_client(&self) -> Result<Client, Error> {

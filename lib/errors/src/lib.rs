@@ -6,4 +6,4 @@ pub mod list;
 pub mod suggestion;
 
 pub use cause::with_causes;
-pub use escape::escape;
+pub use escape::{escape, is_plain_in_shell, shell_word};

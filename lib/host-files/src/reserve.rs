@@ -78,10 +78,11 @@ impl Supply {
         self.free < self.floor()
     }
 
-    /// Returns whether the rest is only for running containers, and no longer for builds.
+    /// Returns the amount at which a build that starts now must stop. It leaves twice the [`floor`](Self::floor). If less
+    /// is free, it may use half of what is above the floor, so that a small fix can still be built.
     #[must_use]
-    pub fn is_scarce(self) -> bool {
-        self.free < 2 * self.floor()
+    pub fn floor_for_build(self) -> u64 {
+        self.free.midpoint(self.floor()).clamp(self.floor(), 2 * self.floor())
     }
 }
 
@@ -129,5 +130,18 @@ impl<W: Write> Write for GuardedWriter<'_, W> {
 
     fn flush(&mut self) -> io::Result<()> {
         self.inner.flush()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn build_on_a_full_disk_gets_half_of_what_is_above_the_floor() {
+        for (free_mib, stop_mib) in [(20_000, 2000), (1700, 1350), (900, 1000)] {
+            let supply = Supply { unit: Unit::Bytes, free: free_mib << 20, total: 40_000 << 20 };
+            assert_eq!(supply.floor_for_build() >> 20, stop_mib);
+        }
     }
 }

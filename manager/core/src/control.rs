@@ -347,6 +347,12 @@ pub enum Command {
         deployment: Box<Deployment>,
         spec: OneOffSpec,
     },
+    /// Like `RotateSecret`, for a config.
+    RotateConfig {
+        id: ConfigId,
+        data: SecretBytes,
+        origin: Origin,
+    },
 }
 
 impl Command {
@@ -364,6 +370,7 @@ impl Command {
             | Self::Adopt { .. }
             | Self::RollBackApplication { .. }
             | Self::RotateSecret { .. }
+            | Self::RotateConfig { .. }
             | Self::Preview { command: PreviewCommand::Up(_), .. }
             | Self::AdmitNode { .. } => true,
             // These commands add little data, or delete data. Scaling down or restarting a service can free space.
@@ -459,9 +466,15 @@ pub fn change(
         Command::RollBackApplication { name, .. } => Some(name.clone()),
         _ => None,
     };
-    // Never block a cancellation or the rollback of an application. The autoscaler scales all services in one command,
+    // Never block a cancellation or a rollback. The autoscaler scales all services in one command,
     // so one full network would block them all.
-    let must_fit = !cancels && !matches!(command, Command::Autoscale { .. } | Command::RollBackApplication { .. });
+    let must_fit = !cancels
+        && !matches!(
+            command,
+            Command::Autoscale { .. }
+                | Command::RollBackApplication { .. }
+                | Command::UpdateService { change: ServiceChange::RollBack, .. }
+        );
     let outcome = match command {
         Command::Deploy { deployment } if awaits_data => {
             previews::deploy_after_data(&mut draft, principal, &deployment)?;
@@ -504,7 +517,7 @@ fn authorize(tables: &Tables, rights: &Rights, command: &Command) -> Result<(), 
         Command::RemoveSecret { id, .. } | Command::RotateSecret { id, .. } => {
             tables.secrets.get(*id).map(|secret| (secret.owner, "secret", &secret.spec.name))
         }
-        Command::RemoveConfig { id, .. } => {
+        Command::RemoveConfig { id, .. } | Command::RotateConfig { id, .. } => {
             tables.configs.get(*id).map(|config| (config.owner, "config", &config.spec.name))
         }
         Command::RollBackApplication { name, .. } | Command::RemoveApplication { name, .. } => {
@@ -589,8 +602,11 @@ fn apply(
             Ok(Outcome::Created(release.to_string()))
         }
         Command::RotateSecret { id, data, origin } => {
-            let version = SecretId::from_u128(new);
-            rotation::rotate(draft, id, version, data, rights.author(), &origin)?;
+            let version = rotation::rotate_secret(draft, id, SecretId::from_u128(new), data, rights.author(), &origin)?;
+            Ok(Outcome::Created(version.to_string()))
+        }
+        Command::RotateConfig { id, data, origin } => {
+            let version = rotation::rotate_config(draft, id, ConfigId::from_u128(new), data, rights.author(), &origin)?;
             Ok(Outcome::Created(version.to_string()))
         }
         Command::UpdateAccess { application, change } => {
@@ -681,7 +697,6 @@ fn fill(
     new: u128,
     command: Command,
 ) -> Result<Outcome, ControlError> {
-    let now = tx.at;
     match command {
         Command::UpdateCluster {
             version,
@@ -696,7 +711,7 @@ fn fill(
                 manager: rotate_manager_token,
                 unlock_key: rotate_unlock_key,
                 root_key,
-                now,
+                now: tx.at,
             };
             cluster::update(tables, tx, version, spec, &rotation)
         }
@@ -710,9 +725,9 @@ fn fill(
         Command::RemoveNode { id, force } => node::remove(tables, tx, id, force),
         Command::StartNodeRemoval { id, force, timeout, requested_on, move_volumes, protects_data } => {
             let log_handover = node::first_log_handover(tables, id);
-            let operation = skep_model::OperationId::from_u128(new);
+            let (operation, started) = (skep_model::OperationId::from_u128(new), tx.at);
             let request =
-                RemovalRequest { operation, force, started: now, timeout, requested_on, log_handover, protects_data };
+                RemovalRequest { operation, force, started, timeout, requested_on, log_handover, protects_data };
             node::start_removal(tables, tx, new, id, request, move_volumes)
         }
         Command::BalanceManagers { requested_on } => {
@@ -746,14 +761,14 @@ fn fill(
         Command::Autoscale { loads } => Ok(autoscaling::scale(tables, tx, &loads)),
         Command::EndLogHandover { id, error } => Ok(node::end_log_handover(tables, tx, id, error)),
         Command::ReportTraffic { routes } => Ok(route_errors::observe(tables, tx, &routes)),
-        Command::ReportImageCheck { result } => Ok(image_check::record(tables, tx, result, now)),
+        Command::ReportImageCheck { result } => Ok(image_check::record(tables, tx, result, tx.at)),
         Command::ReportRequests { samples } => Ok(failing_requests::observe(tables, tx, &samples)),
         Command::UpdateBuildSettings { settings } => builds::update_settings(tables, tx, settings),
         Command::RotateSealingKey { key } => cluster::rotate_sealing_key(tables, tx, key),
         Command::DeletePreviousSealingKey => Ok(cluster::delete_previous_sealing_key(tables, tx)),
         Command::Volumes { command } => {
             let outcome;
-            (*tx, outcome) = managed_volumes::commands::execute(tables, new, command, now)?;
+            (*tx, outcome) = managed_volumes::commands::execute(tables, new, command, tx.at)?;
             Ok(outcome)
         }
         Command::CreateService { .. }
@@ -767,6 +782,7 @@ fn fill(
         | Command::Deploy { .. }
         | Command::RollBackApplication { .. }
         | Command::RotateSecret { .. }
+        | Command::RotateConfig { .. }
         | Command::Access { .. }
         | Command::UpdateAccess { .. }
         | Command::BackupTarget { .. }

@@ -15,6 +15,7 @@ mod failures;
 mod git;
 pub mod history;
 mod nodes;
+mod outages;
 mod placement;
 mod ports;
 pub(crate) mod releases;
@@ -44,7 +45,8 @@ pub use effect::{Effect, effect, sort};
 pub(crate) use failures::of_failed_task;
 pub use failures::{interruption_note, restart_note};
 pub use nodes::{network_problems, single_point_of_failure};
-pub use services::{TaskCounts, of_service, task_counts, waiting_reason};
+pub use outages::merge;
+pub use services::{TaskCounts, exclusive_warning, idle_note, of_service, task_counts, waiting_reason};
 pub use sockets::socket_warning;
 pub use undecided::Undecided;
 
@@ -86,6 +88,9 @@ fn current(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Pr
     problems.extend(
         routes::route_errors::problems(tables).into_iter().filter(|problem| problem.services.iter().all(is_running)),
     );
+    for problem in &mut problems {
+        releases::offer_way_back(tables, problem);
+    }
     problems.extend(managed_volumes::problems(tables, now));
     problems.extend(backups::find(tables, now));
     problems.extend(git::find(tables, now));
@@ -108,8 +113,19 @@ fn current(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Pr
     problems.extend(dns::problems(tables));
     problems.extend(floating_ip::problem(tables));
     for receiver in tables.alert_receivers.iter() {
-        let Some(error) = &receiver.error else { continue };
         let name = &receiver.spec.name;
+        // Unlike `Delivery`, this kind is also announced to the receiver itself.
+        if !receiver.refused_recipients.is_empty() {
+            let title = format!("some recipients of {name} get no alerts");
+            let problem = Problem::new(receiver.refused_recipients.join("; "));
+            problems.push(
+                problem.about(ProblemSubject::AlertReceiver(receiver.id), ProblemKind::Other, title).with_remedy(
+                    Remedy::run("Remove the receiver, and add it again without them", format!("skep alert rm {name}"))
+                        .or(Remedy::say("Repair the mailboxes: the next alert that reaches all ends this problem")),
+                ),
+            );
+        }
+        let Some(error) = &receiver.error else { continue };
         let problem = Problem::new(error).about(
             ProblemSubject::AlertReceiver(receiver.id),
             ProblemKind::Delivery,

@@ -110,6 +110,11 @@ pub(crate) fn of_earlier_code(tables: &Tables, earlier: &ServiceSpec, next: &Ser
     risks
 }
 
+/// Returns the risk of a rollback that undoes the rotation of a secret.
+pub(crate) fn of_earlier_secret(name: &str) -> Risk {
+    Risk::new(RiskKind::WeakerProtection, name, format!("Secret {name} would get the value from before its rotation."))
+}
+
 /// Marks the open risks that the user has named as accepted.
 pub(crate) fn accept(risks: &mut [Risk], accepted: &BTreeSet<RiskId>) {
     for risk in risks.iter_mut().filter(|risk| risk.state == RiskState::Open && accepted.contains(&risk.id())) {

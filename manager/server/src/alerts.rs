@@ -25,14 +25,37 @@ use crate::manager::Manager;
 
 /// The range of the time between two checks of the problems. It is a tenth of the shortest delay.
 const CHECK_INTERVALS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
-/// The longest time before a failed message is sent again.
+/// The longest time before a failed message is sent again. After each permanent error, it doubles up to [`RETRY_DELAY_MAX`].
 const RETRY_DELAY: Duration = Duration::from_secs(30);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(3600);
+/// The time between two tests of the login at a mail server.
+const LOGIN_INTERVAL: Duration = Duration::from_hours(24);
+
+/// The recipients that were refused although others got a message, each with the reason.
+pub type SendResult = Result<Vec<String>, SendError>;
+
+/// The reason why nobody got a message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SendError {
+    /// Never contains the receiver's URL.
+    pub reason: String,
+    /// Whether the server has said that it will refuse the message again.
+    pub is_permanent: bool,
+}
+
+impl From<String> for SendError {
+    fn from(reason: String) -> Self {
+        Self { reason, is_permanent: false }
+    }
+}
 
 /// Delivers messages. The daemon implements it with HTTP and SMTP.
 pub trait AlertSender: Send + Sync {
-    /// Sends a message, or a heartbeat if that is the receiver's format. Must time out by itself. The
-    /// error must not contain the receiver's URL.
-    fn send<'a>(&'a self, receiver: &'a ReceiverSpec, message: &'a Message) -> BoxFuture<'a, Result<(), String>>;
+    /// Sends a message, or a heartbeat if that is the receiver's format. Must time out by itself.
+    fn send<'a>(&'a self, receiver: &'a ReceiverSpec, message: &'a Message) -> BoxFuture<'a, SendResult>;
+
+    /// Logs in to a mail server, and sends nothing. A webhook can only be tested with a message, so it passes.
+    fn log_in<'a>(&'a self, receiver: &'a ReceiverSpec) -> BoxFuture<'a, Result<(), SendError>>;
 }
 
 /// The alerts about a manager's own node that the store cannot have. They outlast a restart of the manager.
@@ -52,7 +75,15 @@ impl Default for OwnAlerts {
 /// Sends the cluster's alerts while `manager` is the leader, and its own while it has no quorum or no working disk. That also
 /// works after the manager has stopped. Never returns.
 pub async fn watch(manager: &Manager, sender: &dyn AlertSender, own: &mut OwnAlerts, rounds: Loop) {
-    let mut watcher = Watcher { manager, sender, of_cluster: None, own, paused_until: BTreeMap::new() };
+    let mut watcher = Watcher {
+        manager,
+        sender,
+        of_cluster: None,
+        own,
+        paused_until: BTreeMap::new(),
+        refusals: BTreeMap::new(),
+        logins: BTreeMap::new(),
+    };
     let mut applied = manager.store().applied();
     loop {
         applied.mark_unchanged();
@@ -76,6 +107,10 @@ struct Watcher<'a> {
     own: &'a mut OwnAlerts,
     /// The time before which a receiver gets nothing, after a heartbeat or a failure.
     paused_until: BTreeMap<AlertReceiverId, Instant>,
+    /// The number of permanent errors in a row.
+    refusals: BTreeMap<AlertReceiverId, u32>,
+    /// The last contact with each receiver, unless it is older than [`LOGIN_INTERVAL`].
+    logins: BTreeMap<AlertReceiverId, Instant>,
 }
 
 impl Watcher<'_> {
@@ -130,13 +165,31 @@ impl Watcher<'_> {
                 continue;
             }
             match self.sender.send(&receiver.spec, &message).await {
-                Ok(()) => message.apply(open),
+                Ok(_) => message.apply(open),
                 Err(error) => {
-                    tracing::warn!(receiver = receiver.spec.name, error, "cannot send an alert");
-                    self.paused_until.insert(receiver.id, Instant::now() + retry_delay(receiver));
+                    tracing::warn!(receiver = receiver.spec.name, error = error.reason, "cannot send an alert");
+                    self.pause(receiver, Err(error));
                 }
             }
         }
+    }
+
+    /// Sets the time for which a receiver gets no other message, after the `result` of one.
+    fn pause(&mut self, receiver: &AlertReceiver, result: Result<(), SendError>) {
+        let delay = receiver.spec.delay.duration();
+        let is_heartbeat = receiver.spec.format == AlertFormat::Heartbeat;
+        let refusals = self.refusals.remove(&receiver.id).unwrap_or(0);
+        let pause = match result {
+            Ok(()) if is_heartbeat => delay,
+            Ok(()) => Duration::ZERO,
+            // A missing heartbeat raises an alarm elsewhere.
+            Err(error) if error.is_permanent && !is_heartbeat => {
+                self.refusals.insert(receiver.id, refusals.saturating_add(1));
+                delay.min(RETRY_DELAY).saturating_mul(2_u32.saturating_pow(refusals)).min(RETRY_DELAY_MAX)
+            }
+            Err(_) => delay.min(RETRY_DELAY),
+        };
+        self.paused_until.insert(receiver.id, Instant::now() + pause);
     }
 
     async fn check_cluster(&mut self, tables: &Tables) {
@@ -146,24 +199,37 @@ impl Watcher<'_> {
         observations.update(found, Instant::now().into_std());
         observations.undecided = problems::Undecided::find(tables, Timestamp::from_system(SystemTime::now()));
         let due = tables.alert_receivers.iter().filter(|receiver| !self.paused_until.contains_key(&receiver.id));
-        let messages: Vec<_> =
-            due.filter_map(|receiver| Some((receiver, observations.message_for(receiver)?))).collect();
-        let pauses = join_all(messages.iter().map(|(receiver, message)| self.deliver(receiver, message))).await;
-        for ((receiver, _), pause) in messages.iter().zip(pauses) {
-            self.paused_until.insert(receiver.id, Instant::now() + pause);
+        self.logins.retain(|_, time| time.elapsed() < LOGIN_INTERVAL);
+        let needs_login = |receiver: &AlertReceiver| {
+            receiver.spec.format == AlertFormat::Email
+                && (receiver.error.is_some() || !self.logins.contains_key(&receiver.id))
+        };
+        let messages = due.map(|receiver| (receiver, observations.message_for(receiver)));
+        let messages =
+            Vec::from_iter(messages.filter(|(receiver, message)| message.is_some() || needs_login(receiver)));
+        let results =
+            join_all(messages.iter().map(|(receiver, message)| self.deliver(receiver, message.as_ref()))).await;
+        for ((receiver, _), result) in messages.iter().zip(results) {
+            self.logins.insert(receiver.id, Instant::now());
+            self.pause(receiver, result);
         }
     }
 
-    /// Sends a message and stores the result. Returns the time for which the receiver gets no other.
-    async fn deliver(&self, receiver: &Arc<AlertReceiver>, message: &Message) -> Duration {
-        let sent = self.sender.send(&receiver.spec, message).await;
+    /// Sends a message, or without one tests the login, and stores the result.
+    async fn deliver(&self, receiver: &Arc<AlertReceiver>, message: Option<&Message>) -> Result<(), SendError> {
+        let sent = match message {
+            Some(message) => self.sender.send(&receiver.spec, message).await,
+            None => self.sender.log_in(&receiver.spec).await.map(|()| Vec::new()),
+        };
         let record = |tables: &Tables| {
             let mut transaction = Transaction::new(Timestamp::from_system(SystemTime::now()));
             if let Some(before) = tables.alert_receivers.get(receiver.id) {
-                let mut after = AlertReceiver { error: sent.clone().err(), ..AlertReceiver::clone(before) };
-                if sent.is_ok() {
+                let error = sent.as_ref().err().map(|error| error.reason.clone());
+                let mut after = AlertReceiver { error, ..AlertReceiver::clone(before) };
+                if let (Ok(refused), Some(message)) = (&sent, message) {
                     message.apply(&mut after.open);
                     after.events.retain(|event| !message.events.contains(event));
+                    after.refused_recipients.clone_from(refused);
                 }
                 if after != **before {
                     transaction.update(after);
@@ -172,21 +238,11 @@ impl Watcher<'_> {
             Ok::<_, ControlError>((transaction, ()))
         };
         let stored = self.manager.store().update(record).await.map_err(crate::writes::to_control_error);
+        let stored = stored.map_err(|error| with_causes(&error));
         if let Err(error) = &stored {
-            tracing::warn!(
-                receiver = receiver.spec.name,
-                error = with_causes(error),
-                "cannot store that an alert was sent"
-            );
+            tracing::warn!(receiver = receiver.spec.name, error, "cannot store that an alert was sent");
         }
-        match receiver.spec.format {
-            _ if sent.is_err() || stored.is_err() => retry_delay(receiver),
-            AlertFormat::Heartbeat => receiver.spec.delay.duration(),
-            _ => Duration::ZERO,
-        }
+        sent?;
+        Ok(stored?)
     }
-}
-
-fn retry_delay(receiver: &AlertReceiver) -> Duration {
-    receiver.spec.delay.duration().min(RETRY_DELAY)
 }

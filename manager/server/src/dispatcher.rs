@@ -271,6 +271,7 @@ impl Dispatcher {
                     addr: node.status.addr.clone(),
                     since: now,
                     keeps_tasks_until: now.plus(delay.max(grace)),
+                    last_down_at: Some(now),
                 };
                 transaction.update(Node { status, ..Node::clone(node) });
                 marked.push(*id);
@@ -518,7 +519,8 @@ impl Dispatcher {
             let status = if node.taints.is_out_of_service {
                 NodeStatus { addr, ..node.status.clone() }
             } else {
-                NodeStatus { state: NodeState::Ready, addr, since, ..NodeStatus::default() }
+                let last_down_at = node.status.last_down_at;
+                NodeStatus { state: NodeState::Ready, addr, since, last_down_at, ..NodeStatus::default() }
             };
             Ok(Node { description: description.clone(), bulk_port, status, trust, ..node.clone() })
         })

@@ -184,12 +184,12 @@ pub struct RollbackRequest {
     pub code_only: bool,
 }
 
-/// The request for `POST /skep/v1/secrets/{id}/rotate`.
+/// The request for `POST /skep/v1/secrets/{id}/rotate`, and the same for configs.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RotateRequest {
-    /// If present, the secret must belong to this application.
+    /// If present, the secret or config must belong to this application.
     pub application: Option<String>,
     pub data: SecretBytes,
     pub origin: Origin,
@@ -204,6 +204,8 @@ pub struct Rotation {
     pub services: Vec<String>,
     /// The IDs of the releases and the updates that restart them.
     pub operations: Vec<String>,
+    /// Whether it already had this value. `operations` are then those of the earlier rotation.
+    pub is_unchanged: bool,
 }
 
 /// The response to a deployment, a plan or a rollback, and the difference between two releases.

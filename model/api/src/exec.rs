@@ -31,6 +31,9 @@ pub struct ExecStart {
     pub tty: bool,
     /// The rows and columns of the terminal.
     pub console_size: Option<[u16; 2]>,
+    /// Whether the process gets `SIGHUP` when the client disconnects. Not part of Docker's API.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub hang_up: bool,
 }
 
 /// All details of an exec.

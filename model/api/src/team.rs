@@ -64,6 +64,9 @@ pub struct AuditEntry {
     pub action: String,
     /// The HTTP status of the response.
     pub status: u16,
+    /// The settings that an update has changed, such as `Replicas 1 → 4, Env`.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub changes: String,
 }
 
 impl AuditEntry {
@@ -87,4 +90,6 @@ pub struct AuditLog {
     pub entries: Vec<AuditEntry>,
     /// The nodes that did not answer. Their entries are missing.
     pub missing_nodes: Vec<String>,
+    /// Whether the period has more entries before these.
+    pub has_earlier: bool,
 }

@@ -24,6 +24,9 @@ pub struct AlertReceiver {
     /// The events that the receiver has not received yet, oldest first. An event, such as a rollback, is sent
     /// once and has no end.
     pub events: Vec<Problem>,
+    /// The recipients that the mail server has refused, although others got the last message. Each has the server's reason.
+    #[added]
+    pub refused_recipients: Vec<String>,
 }
 
 /// The settings of an [`AlertReceiver`].

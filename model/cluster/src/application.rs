@@ -17,6 +17,7 @@ use crate::meta::Meta;
 use crate::owned_image::OwnedImage;
 use crate::owner::{ApplicationId, Grants, Owner, Trust};
 use crate::preview::{Preview, PreviewSettings};
+use crate::problem::WayBack;
 use crate::project::UsedValues;
 use crate::registry_login::RegistryLogin;
 use crate::remedy::Remedy;
@@ -215,6 +216,9 @@ pub struct MonitoringWindow {
     pub fallback: Option<Fallback>,
     /// Present while more requests fail than before the release.
     pub failing_requests: Option<FailingRequests>,
+    /// Whether a node has a condition that makes programs fail. The window begins again when that ends.
+    #[added]
+    pub is_suspended: bool,
 }
 
 /// The finding that a service has failed more requests since a release.
@@ -290,6 +294,9 @@ pub struct Release {
     pub risks: Vec<Risk>,
     /// The warnings that its deployment has caused. The next deployment does not repeat them.
     pub warnings: BTreeSet<String>,
+    /// The names of the services that were failing when it began.
+    #[added]
+    pub failing_before: BTreeSet<String>,
 }
 
 impl Release {
@@ -434,6 +441,9 @@ pub struct ReleaseFailure {
     /// Whether the release had succeeded before it failed.
     pub is_late: bool,
     pub rollback: AutomaticRollback,
+    /// The number of the last release in which the failed service worked, unless the cluster has returned to it.
+    #[added]
+    pub last_working: Option<u64>,
 }
 
 /// The cluster's response to the failure of a release (ADR 98).
@@ -450,13 +460,15 @@ pub enum AutomaticRollback {
 }
 
 impl ReleaseFailure {
+    /// Returns the rollback that is likely to help.
+    #[must_use]
+    pub fn way_back(&self, application: &str) -> Option<WayBack> {
+        self.last_working.map(|release| WayBack { application: application.to_owned(), release })
+    }
+
     /// Returns the commands that go back and forward.
     pub fn advice(&self, application: &str) -> Remedy {
-        let back = match self.fallback {
-            Some(_) if self.rollback == AutomaticRollback::Whole && self.rollback_error.is_none() => Remedy::default(),
-            Some(number) => Remedy::run("To go back completely", format!("skep rollback -p {application} {number}")),
-            None => Remedy::run("To go back", format!("skep rollback -p {application}")),
-        };
+        let back = self.way_back(application).map(|way| way.remedy()).unwrap_or_default();
         back.and(Remedy::run("To go forward, fix the cause, and deploy", "skep up"))
     }
 }

@@ -281,6 +281,8 @@ pub struct Cluster {
     /// The managers whose state is in doubt, by their Raft IDs. May still contain former managers.
     pub state_differences: BTreeMap<u64, crate::agreement::StateDifference>,
     pub image_check: crate::image_check::ImageCheck,
+    #[added]
+    pub ended_sessions: crate::user::EndedSessions,
 }
 
 /// A join token that expires, and that may be limited to one node.
@@ -351,6 +353,7 @@ pub mod testing {
             failing_loops: [].into(),
             state_differences: [].into(),
             image_check: Default::default(),
+            ended_sessions: Default::default(),
             registry_logins: Vec::new(),
             version: ClusterVersion::LATEST,
         }

@@ -84,12 +84,6 @@ impl EventKind {
             Self::Alert => "alert",
         }
     }
-
-    /// Returns whether the event changes what a service runs.
-    #[must_use]
-    pub const fn is_change(self) -> bool {
-        matches!(self, Self::Release | Self::Change | Self::Scaling)
-    }
 }
 
 /// A change of an application's current release. The number zero stands for none.

@@ -112,7 +112,7 @@ pub use owner::{ApplicationId, Owner, UserId};
 pub use secret::{Secret, SecretSpec};
 pub use service::{Service, ServiceSpec};
 pub use skep_encoding::{self as encoding, Extensible};
-pub use skep_errors::{escape, list, suggestion, with_causes};
+pub use skep_errors::{escape, list, shell_word, suggestion, with_causes};
 pub use skep_ip::{AddressRules, IpSubnet, OverlayIpv6, Subnet, SubnetUsage, SubnetV6, address_rules, ipv6, subnet};
 pub use skep_secret_bytes::SecretBytes;
 pub use skep_units::{self as units, Timestamp};

@@ -164,7 +164,7 @@ pub struct NodeDescription {
     /// get no connections, although the node may not have reported their end yet.
     #[serde(skip)]
     pub exited_tasks: BTreeSet<TaskId>,
-    /// Whether the host had data of a Docker Engine when the daemon started.
+    /// Whether the host has data of a Docker Engine.
     #[serde(skip)]
     pub has_docker: bool,
     #[serde(skip)]
@@ -207,6 +207,11 @@ pub struct NodeDescription {
     #[serde(skip)]
     #[added]
     pub slow_disk: Option<crate::condition::Condition>,
+    /// The running tasks in which the kernel has recently killed a process for lack of memory, each with the number of
+    /// kills since its container started.
+    #[serde(skip)]
+    #[added]
+    pub oom_kills: BTreeMap<TaskId, u64>,
 }
 
 /// The usage of a file system, as `df` shows it. Both sizes are zero if it is unknown.
@@ -341,6 +346,10 @@ pub struct NodeStatus {
     /// Time until which the tasks of a node that is down are not replaced.
     #[serde(skip)]
     pub keeps_tasks_until: Timestamp,
+    /// Time at which the node last went down. It stays when the node returns.
+    #[serde(skip)]
+    #[added]
+    pub last_down_at: Option<Timestamp>,
 }
 
 impl NodeStatus {
@@ -519,11 +528,14 @@ impl Node {
         }
     }
 
-    /// Returns the host name of the node, or its id if it has none.
+    /// Returns the host name of the node. Returns its id if it has none, or if a shell would misread it: the node
+    /// chooses its name, and remedies put it into commands.
     #[must_use]
     pub fn display_name(&self) -> String {
         let hostname = &self.description.hostname;
-        if hostname.is_empty() { self.id.to_string() } else { hostname.clone() }
+        let is_word =
+            hostname.starts_with(char::is_alphanumeric) && hostname.chars().all(skep_errors::is_plain_in_shell);
+        if is_word { hostname.clone() } else { self.id.to_string() }
     }
 
     /// Returns the current role.

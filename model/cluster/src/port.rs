@@ -115,12 +115,76 @@ pub enum PublishMode {
     Host,
 }
 
+/// Consecutive port numbers. They are printed as `80` or `8000-8099`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PortSpan {
+    pub first: u16,
+    pub last: u16,
+}
+
+impl std::fmt::Display for PortSpan {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        if self.first == self.last { self.first.fmt(f) } else { write!(f, "{}-{}", self.first, self.last) }
+    }
+}
+
+/// Ports of the same `kind` whose published numbers and targets both count up. Unpublished ones have the number 0.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PortRange<K> {
+    pub kind: K,
+    pub published: PortSpan,
+    pub target: PortSpan,
+}
+
+/// Joins ports into ranges for people. Each port is given as its kind, its published number and its target.
+pub fn ranges<K: Clone + Ord>(ports: impl IntoIterator<Item = (K, u16, u16)>) -> Vec<PortRange<K>> {
+    let mut ranges: Vec<PortRange<K>> = Vec::new();
+    // The index of each range, by the port that would continue it.
+    let mut open = std::collections::BTreeMap::new();
+    for (kind, published, target) in ports {
+        let index = open.remove(&(kind.clone(), u32::from(published), u32::from(target))).unwrap_or_else(|| {
+            let span = |first| PortSpan { first, last: first };
+            ranges.push(PortRange { kind: kind.clone(), published: span(published), target: span(target) });
+            ranges.len() - 1
+        });
+        ranges[index].published.last = published;
+        ranges[index].target.last = target;
+        open.insert((kind, u32::from(published) + u32::from(published > 0), u32::from(target) + 1), index);
+    }
+    ranges
+}
+
+/// Like [`ranges`], for the ports of a service. The kind is the first port of the range.
+pub fn service_ranges<'a>(ports: impl IntoIterator<Item = &'a PortConfig>) -> Vec<PortRange<&'a PortConfig>> {
+    let mut firsts = std::collections::BTreeMap::new();
+    let keyed = ports.into_iter().map(|port| {
+        let allowed = Vec::from_iter(port.allow.iter().map(ToString::to_string));
+        let kind = (port.protocol, port.host_ip, port.publish_mode == PublishMode::Host, allowed);
+        firsts.insert((kind.clone(), port.published_port, port.target_port), port);
+        (kind, port.published_port, port.target_port)
+    });
+    let mut found = Vec::new();
+    for PortRange { kind, published, target } in ranges(keyed) {
+        found.push(PortRange { kind: firsts[&(kind, published.first, target.first)], published, target });
+    }
+    found
+}
+
 /// The first port that the kernel chooses for a socket, by default. Such ports change with each start.
 pub const EPHEMERAL_PORT_MIN: u16 = 32768;
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn consecutive_ports_of_one_kind_become_a_range() {
+        let both = (1..=3).flat_map(|step| [("v4", 8000 + step, 80 + step), ("v6", 8000 + step, 80 + step)]);
+        let others = [("v4", 8004, 90), ("v4", 0, 5), ("v4", 0, 6), ("v4", u16::MAX, u16::MAX)];
+        let texts = ranges(both.chain(others)).into_iter();
+        let texts = Vec::from_iter(texts.map(|range| format!("{} {}>{}", range.kind, range.published, range.target)));
+        assert_eq!(texts, ["v4 8001-8003>81-83", "v6 8001-8003>81-83", "v4 8004>90", "v4 0>5-6", "v4 65535>65535"]);
+    }
 
     #[test]
     fn only_a_database_that_everybody_reaches_causes_a_warning() {

@@ -29,6 +29,26 @@ pub struct Problem {
     pub log: Vec<String>,
     /// A few words, such as "node n2 is down".
     pub title: String,
+    /// The rollback that the remedy offers, if any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[added]
+    pub way_back: Option<WayBack>,
+}
+
+/// A release that worked before a failed one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct WayBack {
+    pub application: String,
+    pub release: u64,
+}
+
+impl WayBack {
+    pub fn remedy(&self) -> Remedy {
+        let Self { application, release } = self;
+        Remedy::run("To go back completely", format!("skep rollback -p {application} {release}"))
+    }
 }
 
 /// The identity of a problem. It stays the same while the problem lasts, even if the texts change.

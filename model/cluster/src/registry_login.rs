@@ -15,7 +15,7 @@ pub struct RegistryLogin {
     pub command: String,
     /// The time at which the password was stored.
     pub renewed_at: Timestamp,
-    /// The last failure of the command since then.
+    /// The last failure of the command since then, or else the refusal of the registry.
     pub error: Option<String>,
 }
 

@@ -8,7 +8,8 @@ use skep_encoding::Extensible;
 /// The steps that a user can take, the most useful one first. A step that starts with "Or" replaces the one before it.
 ///
 /// Offer a step only in a state in which the cluster would accept its commands. A test of the command line finds each
-/// call of [`run`](Self::run) and [`then`](Self::then) in the source, and parses its command.
+/// call of [`run`](Self::run) and [`then`](Self::then) in the source, and parses its command. Names of objects are safe
+/// in a command. Pass any other text through [`shell_word`](crate::shell_word).
 ///
 /// ```
 /// # use skep_model::remedy::Remedy;

@@ -30,6 +30,46 @@ pub enum Principal {
     User(UserId),
 }
 
+/// A session of the dashboard. Its end, in nanoseconds, tells it from the user's other sessions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Extensible)]
+pub struct SessionId {
+    pub principal: Principal,
+    pub expires: Timestamp,
+}
+
+/// The sessions whose users have logged out, and that have not expired yet. The first one expires first.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
+pub struct EndedSessions {
+    sessions: Vec<SessionId>,
+}
+
+impl EndedSessions {
+    /// The number of sessions that are kept for one user. With that many, all older ones count as ended.
+    const PER_USER_MAX: usize = 100;
+
+    fn of(&self, principal: Principal) -> impl Iterator<Item = &SessionId> + Clone {
+        self.sessions.iter().filter(move |session| session.principal == principal)
+    }
+
+    #[must_use]
+    pub fn contains(&self, session: SessionId) -> bool {
+        let mut own = self.of(session.principal);
+        let is_full = own.clone().count() >= Self::PER_USER_MAX;
+        self.sessions.contains(&session) || is_full && own.next().is_some_and(|first| session.expires < first.expires)
+    }
+
+    pub fn add(&mut self, session: SessionId, now: Timestamp) {
+        if self.contains(session) {
+            return;
+        }
+        self.sessions.push(session);
+        self.sessions.sort_by_key(|other| other.expires);
+        let is_over_limit = self.of(session.principal).count() > Self::PER_USER_MAX;
+        let dropped = self.of(session.principal).next().copied().filter(|_| is_over_limit);
+        self.sessions.retain(|other| other.expires > now && Some(*other) != dropped);
+    }
+}
+
 impl Principal {
     /// Returns `None` for root.
     #[must_use]
@@ -112,5 +152,27 @@ impl TokenDigest {
     #[must_use]
     pub fn of(token: &SecretBytes) -> Self {
         Self { bytes: Sha256::digest(token.expose()).to_vec() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Timestamp;
+
+    #[test]
+    fn ended_session_stays_ended_however_often_its_user_logs_out() {
+        let session = |principal, end| SessionId { principal, expires: Timestamp::from_nanos(end) };
+        let user = Principal::User(UserId::from_u128(1));
+        let mut ended = EndedSessions::default();
+        for end in 1000..1300 {
+            ended.add(session(user, end), Timestamp::from_nanos(1));
+        }
+        assert_eq!(ended.sessions.len(), EndedSessions::PER_USER_MAX);
+        assert!((1000..1300).all(|end| ended.contains(session(user, end))));
+        assert!(!ended.contains(session(user, 1300)) && !ended.contains(session(Principal::Root, 1000)));
+
+        ended.add(session(Principal::Root, 3000), Timestamp::from_nanos(2000));
+        assert_eq!(ended.sessions.len(), 1);
     }
 }

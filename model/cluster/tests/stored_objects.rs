@@ -73,6 +73,7 @@ fn cluster() -> Cluster {
         failing_loops: [].into(),
         state_differences: [].into(),
         image_check: Default::default(),
+        ended_sessions: Default::default(),
         registry_logins: Vec::new(),
         version: skep_model::ClusterVersion::FIRST,
     }
@@ -120,6 +121,7 @@ fn node() -> Node {
             open_routing: None,
             running_in_docker: BTreeSet::new(),
             slow_disk: None,
+            oom_kills: [].into(),
             paused_tasks: BTreeSet::new(),
             boot: None,
             needs_reboot: false,

@@ -107,6 +107,15 @@ async fn session_resumes_on_each_node_that_has_its_key() {
 }
 
 #[tokio::test]
+async fn name_that_waits_for_its_certificate_can_be_reached_by_a_cdn() {
+    let port = start_echo((TASK_1, 0)).await;
+    let proxy = TestProxy::start([Route { port, ..Route::at("new.test") }]).await;
+    let cdn = client(&TLS13, &[X25519]);
+    assert!(get(&proxy, &cdn, "new.test", "new.test").await.1.starts_with("HTTP/1.1 200"));
+    assert!(proxy.connect_tls_with("unknown.test", cdn).await.is_err());
+}
+
+#[tokio::test]
 async fn load_balancer_needs_no_name() {
     let (mut proxy, client) = (start_secure().await, client(&TLS13, &[X25519]));
     // A client sends no name if it connects to an address.

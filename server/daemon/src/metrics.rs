@@ -3,6 +3,7 @@
 //! Values are computed from the current state for each request, so there are no counters to
 //! maintain.
 
+mod health;
 mod routes;
 
 use std::sync::Arc;
@@ -78,6 +79,7 @@ async fn render_metrics(State(daemon): State<Arc<DaemonState>>) -> impl IntoResp
     }
     if let Some(manager) = manager {
         swarm(&manager, &mut registry);
+        health::register(&manager, &mut registry).await;
         routes::register_certificates(&manager, &mut registry);
     }
     routes::register_requests(&daemon.swarm.proxy_dir(), &mut registry).await;

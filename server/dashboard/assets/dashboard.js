@@ -48,23 +48,48 @@ function showTimes() {
   }
 }
 
-// The server sends an event at least every two seconds.
+// Connections
+
+// Keeps a WebSocket open while the page is visible. The server sends a text at least every two seconds, which may be
+// empty. Returns a function that connects again.
+function subscribe(address, handlers) {
+  let socket, timer;
+  const retry = async () => {
+    // A WebSocket does not tell why it was refused.
+    const response = await fetch("/", { method: "HEAD", signal: AbortSignal.timeout(3000) }).catch(() => null);
+    response?.status === 401 ? location.reload() : connect();
+  };
+  const retryAfter = (delay) => (clearTimeout(timer), (timer = setTimeout(retry, delay)));
+  const connect = () => {
+    clearTimeout(timer);
+    if (socket) Object.assign(socket, { onopen: null, onmessage: null, onclose: null }).close();
+    if (document.hidden) return;
+    // A connection can also end without a word.
+    retryAfter(10000);
+    socket = Object.assign(new WebSocket(location.origin.replace("http", "ws") + address()), {
+      onopen: handlers.open,
+      onmessage: ({ data }) => (retryAfter(10000), handlers.message(data)),
+      onclose: () => retryAfter(1000),
+    });
+  };
+  document.addEventListener("visibilitychange", connect);
+  connect();
+  return connect;
+}
 
 function watchConnection(live) {
   const notice = $("#disconnected");
   let heard = Date.now(), shown = heard;
-  live.addEventListener("htmx:sse:after:message", () => ([heard, notice.hidden] = [Date.now(), true]));
-  live.addEventListener("htmx:sse:error", (event) => event.detail.status === 401 && location.reload());
-  // If the first request fails, htmx does not repeat it, and its error must not replace the page.
-  live.addEventListener("htmx:before:swap", (event) => event.target === live && event.detail.ctx.response?.status >= 400 && event.preventDefault());
+  subscribe(() => live.dataset.source, {
+    message(text) {
+      [heard, notice.hidden] = [Date.now(), true];
+      if (text) htmx.swap({ text, target: live, sourceElement: live, swap: "innerMorph" });
+    },
+  });
   document.addEventListener("visibilitychange", () => (shown = Date.now()));
-  setInterval(async () => {
+  setInterval(() => {
     if (document.hidden || Date.now() - Math.max(heard, shown) < 5000) return;
     [$("time", notice).dateTime, notice.hidden] = [new Date(heard).toISOString(), false];
-    // A connection can also end without a word. Start again as soon as a new one works.
-    if (Date.now() - heard < 10000 || Math.round(Date.now() / 1000) % 4) return;
-    const response = await fetch(location.pathname, { method: "HEAD", signal: AbortSignal.timeout(3000) }).catch(() => null);
-    if ((response?.ok || response?.status === 401) && !notice.hidden) location.reload();
   }, 1000);
   new MutationObserver(showTimes).observe(live, { childList: true, subtree: true });
 }
@@ -196,29 +221,21 @@ function logLine(line, search) {
 
 function showLog(section) {
   const lines = $(".lines", section), input = $("input", section), task = new URLSearchParams(location.search).get("task") ?? "";
-  let source, timer;
-  const open = () => {
-    source?.close();
-    clearTimeout(timer);
-    // Browsers only open six connections to a server, so hidden tabs give theirs up.
-    if (document.hidden) return;
-    const search = input.value;
-    source = new EventSource(`/services/${section.dataset.service}/logs?${new URLSearchParams({ search, task })}`);
-    source.onopen = () => lines.replaceChildren();
-    source.onerror = () => (source.close(), (timer = setTimeout(open, 3000)));
-    source.onmessage = (event) => {
+  let search, timer;
+  const address = () => `/services/${section.dataset.service}/logs?${new URLSearchParams({ search: (search = input.value), task })}`;
+  const reconnect = subscribe(address, {
+    open: () => (lines.replaceChildren(), delete lines.dataset.empty),
+    message(text) {
       const follows = lines.scrollHeight - lines.scrollTop - lines.clientHeight < 30;
       lines.dataset.empty = search ? "No line contains this text." : "The log is empty.";
-      lines.append(...JSON.parse(event.data).map((line) => logLine(line, search)));
+      lines.append(...JSON.parse(text || "[]").map((line) => logLine(line, search)));
       while (lines.childElementCount > LOG_LINES_MAX) lines.firstChild.remove();
       if (follows) lines.scrollTop = lines.scrollHeight;
-    };
-  };
+    },
+  });
   $(".filter", section).hidden = !task;
-  input.addEventListener("input", () => (clearTimeout(timer), (timer = setTimeout(open, 250))));
+  input.addEventListener("input", () => (clearTimeout(timer), (timer = setTimeout(reconnect, 250))));
   input.form.addEventListener("submit", (event) => event.preventDefault());
-  document.addEventListener("visibilitychange", open);
-  open();
 }
 
 // The filter of the overview, and the pages about a period
@@ -245,7 +262,7 @@ function showPeriod(period) {
     input.valueAsNumber = date - date.getTimezoneOffset() * 60000;
     input.addEventListener("input", () => (stored.value = Math.max(1, new Date(input.value) / 1000 || 0)));
   }
-  $("select", period.parentNode)?.addEventListener("change", (event) => (event.target.form.elements.task.value = "", event.target.form.requestSubmit()));
+  $("select", period.parentNode)?.addEventListener("change", (event) => (event.target.form.elements.task.value = event.target.form.elements.git.value = "", event.target.form.requestSubmit()));
 }
 
 function showHistogram(histogram) {
@@ -274,9 +291,18 @@ function showResults(result) {
   });
 }
 
-const showCommand = (form) => form.addEventListener("input", () => ($("output", form).value = form.elements.replicas.value));
+// The form follows the cluster, so that "one more" means one more than there are.
+function showScale(form) {
+  const { replicas, from } = form.elements;
+  const showCommand = () => ($("output", form).value = replicas.value);
+  form.addEventListener("input", showCommand);
+  document.addEventListener("htmx:after:swap", () => {
+    const count = $("[data-replicas]")?.dataset.replicas ?? from.value;
+    if (count !== from.value) (replicas.value = from.value = count), showCommand();
+  });
+}
 
-const parts = { "#link": useLink, "#live": watchConnection, ".charts": showCharts, "#log": showLog, "#result": showResults, "#scale": showCommand,
+const parts = { "#link": useLink, "#live": watchConnection, ".charts": showCharts, "#log": showLog, "#result": showResults, "#scale": showScale,
   "#filter": showFilter, ".period": showPeriod, ".histogram": showHistogram };
 for (const [selector, start] of Object.entries(parts)) document.querySelectorAll(selector).forEach((part) => start(part));
 addEventListener("hashchange", () => $("#link") && useLink($("#link")));

@@ -9,7 +9,7 @@ use axum::response::Response;
 use axum::{Extension, Form};
 use serde::Deserialize;
 use skep_api_types::application::{Changes, RollbackRequest, RolloutOptions, ServiceAction, ServiceChange};
-use skep_api_types::service::Service;
+use skep_api_types::service::{Service, UpdateResponse};
 use skep_model::risk::{Risk, RiskState};
 use skep_model::{ServiceMode, escape};
 
@@ -18,9 +18,17 @@ use crate::visitor::Visitor;
 
 type Answer = Result<Response, Failure>;
 
+/// The notice that the cluster has accepted a change. The page itself shows how the change ends.
 #[derive(Template)]
-#[template(ext = "html", source = r#"<p class="notice good">{{ self.0 }}</p>"#)]
-struct Done(String);
+#[template(
+    ext = "html",
+    source = r#"<p class="notice {% if warnings.is_empty() %}busy{% else %}warn{% endif %}">{{ text }}
+        {%- for warning in warnings %}<br><span class="sentence">{{ warning }}</span>{% endfor %}</p>"#
+)]
+struct Accepted {
+    text: String,
+    warnings: Vec<String>,
+}
 
 #[derive(Template)]
 #[template(path = "differences.html")]
@@ -92,14 +100,18 @@ pub(crate) async fn roll_back(
         let accept = is_possible.then(|| Vec::from_iter(risks.iter().map(|risk| risk.id().to_string())).join("\n"));
         return html(&Risks { name, to, code_only, risks, accept });
     }
-    let result =
-        format!("Release {release} returns {name} to {}release {to}.", if code_only { "the code of " } else { "" });
-    html(&Done([vec![result], warnings, notes].concat().join(" ")))
+    let result = format!(
+        "Release {release} is returning {name} to {}release {to}.",
+        if code_only { "the code of " } else { "" }
+    );
+    html(&Accepted { text: [vec![result], notes].concat().join(" "), warnings })
 }
 
 #[derive(Deserialize)]
 pub(crate) struct Scale {
     replicas: u64,
+    /// The number that the page has shown.
+    from: Option<u64>,
 }
 
 pub(crate) async fn scale(
@@ -111,23 +123,28 @@ pub(crate) async fn scale(
     let ServiceMode::Replicated { replicas } = &mut service.spec.mode else {
         return Err(Failure::new(StatusCode::BAD_REQUEST, "only a replicated service can be scaled"));
     };
+    if form.from.is_some_and(|shown| shown != *replicas) && form.replicas != *replicas {
+        let message = format!("{name} was scaled to {replicas} in the meantime, so nothing was changed");
+        return Err(Failure::new(StatusCode::CONFLICT, message));
+    }
     *replicas = form.replicas;
-    update(&visitor, &service).await?;
-    html(&Done(format!("{name} is scaled to {}.", form.replicas)))
+    let warnings = update(&visitor, &service).await?;
+    html(&Accepted { text: format!("{name} should now have {} replicas.", form.replicas), warnings })
 }
 
 pub(crate) async fn restart(Extension(visitor): Extension<Visitor>, Path(name): Path<String>) -> Answer {
     let mut service: Service = read(visitor.get(&format!("/services/{}", escape(&name))).await?).await?;
     if service.stopped {
         visitor.post(&format!("/skep/v1/services/{}/start", service.id), &()).await?;
-    } else {
-        Arc::make_mut(&mut service.spec.task_template).force_update += 1;
-        update(&visitor, &service).await?;
+        return html(&Accepted { text: format!("The start of {name} was requested."), warnings: Vec::new() });
     }
-    html(&Done(format!("{name} gets new tasks.")))
+    Arc::make_mut(&mut service.spec.task_template).force_update += 1;
+    let warnings = update(&visitor, &service).await?;
+    html(&Accepted { text: format!("The restart of {name} was requested."), warnings })
 }
 
-async fn update(visitor: &Visitor, service: &Service) -> Answer {
+/// Stores the spec of a service, and returns the warnings.
+async fn update(visitor: &Visitor, service: &Service) -> Result<Vec<String>, Failure> {
     let path = format!("/services/{}/update?version={}&keepImage=1", service.id, service.version.index);
-    visitor.post(&path, &service.spec).await
+    Ok(read::<UpdateResponse>(visitor.post(&path, &service.spec).await?).await?.warnings)
 }

@@ -14,7 +14,7 @@ const OWN: &[(&str, &[u8])] = files!("", "": "dashboard.css", "dashboard.js", "t
 
 /// The files of other projects, compressed with gzip. Their names contain their versions.
 const VENDORED: &[(&str, &[u8])] = files!("vendor/", ".gz":
-    "htmx-4.0.1.js", "htmx-sse-4.0.1.js", "uplot-1.6.32.js", "uplot-1.6.32.css",
+    "htmx-4.0.1.js", "uplot-1.6.32.js", "uplot-1.6.32.css",
     "xterm-6.0.0.js", "xterm-6.0.0.css", "xterm-fit-0.11.0.js");
 
 pub(crate) async fn serve(Path(name): Path<String>) -> Response {

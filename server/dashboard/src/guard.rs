@@ -73,7 +73,7 @@ impl Site {
     }
 
     /// Returns the valid session in the cookies of a request, and its caller.
-    fn find_session(&self, tables: &Tables, headers: &HeaderMap) -> Option<(Caller, Session)> {
+    pub(crate) fn find_session(&self, tables: &Tables, headers: &HeaderMap) -> Option<(Caller, Session)> {
         let name = self.cookie_name();
         let admit = |cookie: &str| {
             let session = Session::verify(tables, cookie.trim().strip_prefix(&name)?.strip_prefix('=')?)?;

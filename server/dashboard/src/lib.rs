@@ -1,7 +1,8 @@
 //! The dashboard: web pages that show the cluster, served by each manager (ADR 55).
 //!
 //! - `guard` checks each request, and `login` starts and ends sessions. `budget` limits anonymous clients.
-//! - `snapshot` keeps the state that all visitors share, `pages` renders it, and `live` sends the changes.
+//! - `snapshot` keeps the state that all visitors share, `pages` renders it, and `live` sends the changes
+//!   through `push`.
 //! - `actions`, `logs` and `terminal` call the API as the visitor, so its rules and its audit log apply.
 
 mod actions;
@@ -13,6 +14,7 @@ mod live;
 mod login;
 mod logs;
 mod pages;
+mod push;
 mod site_map;
 mod snapshot;
 mod terminal;

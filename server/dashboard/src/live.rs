@@ -1,22 +1,19 @@
-//! Sends a page again whenever it changes, as server-sent events.
+//! Sends a page again whenever it changes.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use axum::Extension;
 use axum::extract::Query;
-use axum::response::sse::{Event, Sse};
-use futures::{Stream, StreamExt as _};
+use axum::extract::ws::WebSocketUpgrade;
+use axum::response::Response;
 use serde::Deserialize;
 
 use crate::api::Failure;
+use crate::push::push;
 use crate::site_map::Page;
 use crate::snapshot::INTERVAL_MIN;
 use crate::visitor::Visitor;
 use crate::{Shared, State};
-
-/// The interval of the event `alive`. Without it, the page says that it is stale.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Deserialize)]
 pub(crate) struct LiveQuery {
@@ -32,18 +29,16 @@ struct Follower {
 }
 
 impl Follower {
-    async fn next(&mut self) -> Result<Event, Failure> {
-        let start = Instant::now();
-        while start.elapsed() < HEARTBEAT_INTERVAL {
+    async fn next(&mut self) -> Result<String, Failure> {
+        loop {
             let snapshot = self.shared.snapshot().await?;
             let html = snapshot
                 .render(&self.page, self.visitor.may_change(&snapshot.tables, self.page.owner(&snapshot.tables)))?;
             if std::mem::replace(&mut self.sent, html.clone()) != html {
-                return Ok(Event::default().data(html.replace('\r', "")));
+                return Ok(html.to_string());
             }
             tokio::time::sleep(INTERVAL_MIN).await;
         }
-        Ok(Event::default().event("alive"))
     }
 }
 
@@ -51,9 +46,11 @@ pub(crate) async fn follow(
     state: State,
     Extension(visitor): Extension<Visitor>,
     Query(query): Query<LiveQuery>,
-) -> Sse<impl Stream<Item = Result<Event, !>>> {
-    let departure = visitor.departure();
-    let follower = Follower { shared: state.0, visitor, page: Page::at(&query.page), sent: Arc::default() };
-    let events = futures::stream::unfold(follower, |mut it| async { Some((Ok(it.next().await.ok()?), it)) });
-    Sse::new(events.take_until(departure))
+    upgrade: WebSocketUpgrade,
+) -> Response {
+    let page = Page::at(&query.page);
+    let follower = Follower { shared: state.0, visitor: visitor.clone(), page, sent: Arc::default() };
+    let pages =
+        futures::stream::unfold(follower, |mut follower| async { Some((follower.next().await.ok()?, follower)) });
+    push(upgrade, &visitor, pages)
 }

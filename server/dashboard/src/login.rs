@@ -1,8 +1,10 @@
 //! Starts a session with the code of a link or with a user's token, and ends it.
 
+use std::time::Duration;
+
 use askama::Template;
 use axum::extract::Query;
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::{Extension, Form};
 use serde::Deserialize;
@@ -11,6 +13,9 @@ use skep_http::{Caller, Identity, SESSION_LIFETIME, Session, Source};
 use crate::State;
 use crate::api::{Failure, html};
 use crate::guard::Site;
+
+/// The time for which a logout waits for the cluster. The session still ends later.
+const LOGOUT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Template)]
 #[template(path = "login.html")]
@@ -70,11 +75,26 @@ pub(crate) async fn log_in(
         )
             .into_response());
     };
-    Session::record_login(&state.daemon, &caller);
+    Session::record(&state.daemon, &caller, "login");
     Ok(([(header::SET_COOKIE, site.cookie(&cookie, SESSION_LIFETIME.as_secs()))], Redirect::to(own_path(&form.next)))
         .into_response())
 }
 
-pub(crate) async fn log_out(Extension(site): Extension<Site>) -> Response {
-    ([(header::SET_COOKIE, site.cookie("", 0))], Redirect::to("/login")).into_response()
+pub(crate) async fn log_out(
+    state: State,
+    Extension(site): Extension<Site>,
+    headers: HeaderMap,
+) -> Result<Response, Failure> {
+    let no_cookie = [(header::SET_COOKIE, site.cookie("", 0))];
+    let tables = crate::snapshot::manager(&state.daemon).await?.stale_view();
+    if let Some((caller, session)) = site.find_session(&tables, &headers) {
+        Session::record(&state.daemon, &caller, "logout");
+        let ending = tokio::spawn(session.end(state.daemon.clone()));
+        if tokio::time::timeout(LOGOUT_TIMEOUT, ending).await.is_err() {
+            let error = "The cluster has no leader. Your other pages and terminals stay open until it has one.";
+            let page = html(&LoginPage { takes_token: site.tunnel.is_none(), error, next: String::new() })?;
+            return Ok((StatusCode::SERVICE_UNAVAILABLE, no_cookie, page).into_response());
+        }
+    }
+    Ok((no_cookie, Redirect::to("/login")).into_response())
 }

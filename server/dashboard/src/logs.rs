@@ -1,9 +1,10 @@
-//! Sends the merged log of a service as server-sent events, each with a list of lines in JSON.
+//! Sends the merged log of a service as messages, each with a list of lines in JSON.
 
 use axum::Extension;
+use axum::extract::ws::WebSocketUpgrade;
 use axum::extract::{Path, Query};
-use axum::response::sse::{Event, KeepAlive, Sse};
-use futures::{Stream, StreamExt as _, TryStreamExt as _};
+use axum::response::Response;
+use futures::{StreamExt as _, TryStreamExt as _};
 use serde::Deserialize;
 use skep_api_types::commands::TaskLogLine;
 use skep_model::escape;
@@ -11,6 +12,7 @@ use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::StreamReader;
 
 use crate::api::Failure;
+use crate::push::push;
 use crate::visitor::Visitor;
 
 /// The number of past lines that are shown.
@@ -30,7 +32,8 @@ pub(crate) async fn follow(
     Extension(visitor): Extension<Visitor>,
     Path(name): Path<String>,
     Query(query): Query<LogQuery>,
-) -> Result<Sse<impl Stream<Item = Result<Event, !>>>, Failure> {
+    upgrade: WebSocketUpgrade,
+) -> Result<Response, Failure> {
     let grep = if query.search.is_empty() { String::new() } else { format!("(?i){}", regex::escape(&query.search)) };
     let [name, task, grep] = [name, query.task, grep].map(|text| escape(&text));
     let response = visitor
@@ -40,9 +43,6 @@ pub(crate) async fn follow(
     let select = |json: &str| serde_json::from_str::<TaskLogLine>(json).ok();
     let lines = FramedRead::new(bytes, LinesCodec::new());
     let lines = lines.filter_map(move |json| std::future::ready(json.ok().and_then(|json| select(&json))));
-    let events =
-        lines.ready_chunks(BATCH_LEN_MAX).map(|lines| Ok(Event::default().json_data(lines).unwrap_or_default()));
-    // The first event makes proxies pass the headers on.
-    let events = futures::stream::iter([Ok(Event::default().data("[]"))]).chain(events);
-    Ok(Sse::new(events.take_until(visitor.departure())).keep_alive(KeepAlive::default()))
+    let batches = lines.ready_chunks(BATCH_LEN_MAX).map(|lines| serde_json::to_string(&lines).unwrap_or_default());
+    Ok(push(upgrade, &visitor, batches))
 }

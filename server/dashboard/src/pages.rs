@@ -27,12 +27,13 @@ use crate::snapshot::{Snapshot, lock};
 use crate::visitor::Visitor;
 
 /// The paths and the names of the sections in the navigation. The last is only for admins.
-const SECTIONS: [(&str, &str); 7] = [
+const SECTIONS: [(&str, &str); 8] = [
     ("/", "Overview"),
     ("/nodes", "Nodes"),
     ("/volumes", "Volumes"),
     ("/routes", "Routes"),
     ("/jobs", "Jobs"),
+    ("/logs", "Logs"),
     ("/history", "History"),
     ("/audit-log", "Audit log"),
 ];

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 use axum::http::StatusCode;
 use skep_http::{DaemonState, NodeLoads};
 use skep_manager::Manager;
-use skep_manager_core::problems::{self, history};
+use skep_manager_core::problems;
 use skep_manager_core::routes::route_errors::RouteTraffic;
 use skep_model::history::HistoryEvent;
 use skep_model::problem::{Problem, ProblemKey};
@@ -97,10 +97,9 @@ impl Shared {
         let reachable = answers.reachable.clone().unwrap_or_else(|| manager.store().voters());
         let activity = answers.activity.clone();
         let mut problems = problems::find(&tables, &reachable, Timestamp::from_system(SystemTime::now()));
-        problems.sort_by_cached_key(|problem| problems::effect(&tables, problem));
+        problems::sort(&tables, &mut problems);
         for problem in &mut problems {
             problem.log = answers.logs.get(&problem.key).cloned().unwrap_or_default();
-            problem.evidence.extend(history::preceding_change(&tables, &activity.events, problem));
         }
         let loads = skep_monitoring::metrics::node_loads(&self.daemon, &tables);
         let leader = manager.store().leadership().borrow().leader;

@@ -106,8 +106,10 @@ async fn start(visitor: &Visitor, query: &ShellQuery) -> Result<(String, Upgrade
     };
     let Created { id, .. } =
         read(visitor.post(&format!("/containers/{}/exec", escape(&query.container)), &config).await?).await?;
-    let mut request =
-        post_request(&format!("/exec/{id}/start"), &ExecStart { detach: false, tty: true, console_size })?;
+    let mut request = post_request(
+        &format!("/exec/{id}/start"),
+        &ExecStart { detach: false, tty: true, console_size, hang_up: true },
+    )?;
     for (name, value) in [(header::HOST, "skep"), (header::CONNECTION, "Upgrade"), (header::UPGRADE, "tcp")] {
         request.headers_mut().insert(name, HeaderValue::from_static(value));
     }

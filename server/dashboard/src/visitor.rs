@@ -32,9 +32,7 @@ impl Visitor {
 
     /// Returns once the session or its user has ended, or the daemon stops.
     pub(crate) fn departure(&self) -> impl Future<Output = ()> + use<> {
-        let revoked = skep_http::revocation(self.daemon.clone(), self.caller.principal());
-        let revoked = tokio::time::timeout(self.session.time_left(), revoked);
-        async { drop(revoked.await) }
+        self.session.clone().departure(self.daemon.clone())
     }
 
     pub(crate) async fn get(&self, path: &str) -> Result<Response, Failure> {

@@ -120,6 +120,8 @@ pub(super) async fn start(state: State, Path(id): Path<String>, request: Request
             // Clients request the exit code as soon as the stream has ended. The timeout is for
             // processes that close their output and continue.
             drop(tokio::time::timeout(EXIT_TIMEOUT, engine.execs().wait(&exec_id)).await);
+        } else if end == CloseReason::Disconnected && body.hang_up {
+            engine.execs().hang_up(&exec_id);
         }
     };
     Ok(streams.serve(state.0, Request::from_parts(parts, Body::empty()), attaching, on_close))

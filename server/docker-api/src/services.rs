@@ -173,6 +173,7 @@ pub(super) async fn create(
     let stored_application = application.as_ref().and_then(|name| before.applications.by_name(name));
     let owner = stored_application.map(|application| application.owner()).unwrap_or_default();
     warnings.extend(skep_manager_core::problems::socket_warning(&before, owner, &spec));
+    warnings.extend(skep_manager_core::problems::exclusive_warning(&before, &spec));
 
     // Keep the tasks away from nodes whose CPU architecture the image does not support.
     platforms::restrict(&state, &[], &mut spec).await?;
@@ -404,6 +405,7 @@ pub(super) async fn update(
             }
             platforms::update(&state, &before.spec, &mut spec).await?;
             warnings.extend(warnings::for_spec(&state, &spec, Some(&before.spec)));
+            warnings.extend(warnings::no_task_starts(before, &spec));
             // While the cluster is being upgraded, the leader may not know restarts yet.
             if is_restart && tables.require_version(ClusterVersion::COMPOSE_CONTAINERS, "a restart").is_ok() {
                 ServiceChange::Restart(Box::new(spec))

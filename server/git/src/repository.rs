@@ -4,8 +4,6 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
 use skep_host_files::removal::remove_tree;
 use skep_http::DaemonState;
 use skep_model::git::{CommitFacts, is_commit};
@@ -25,6 +23,10 @@ const KNOWN_HOSTS: &str = "home/.ssh/known_hosts";
 /// Accepts the key of a server at the first connection only.
 const SSH_CONFIG: &str = "BatchMode yes\nConnectTimeout 15\nServerAliveInterval 15\nIdentitiesOnly yes\n\
     IdentityFile ~/.ssh/deploy_key\nStrictHostKeyChecking accept-new\nUpdateHostKeys no\nCheckHostIP no\nLogLevel ERROR\n";
+
+/// Prints the login when `git` asks for it.
+const CREDENTIAL_HELPER: &str =
+    r#"!f() { printf 'username=%s\npassword=%s\n' "$SKEP_GIT_USER" "$SKEP_GIT_PASSWORD"; }; f"#;
 
 /// The reason why a commit was not checked out.
 pub(super) enum CheckoutError {
@@ -54,29 +56,17 @@ impl<'a> Repository<'a> {
 
     /// Runs `git`, and returns its output, or one line about its failure.
     async fn git(&self, args: &[&str]) -> Result<String, String> {
-        self.git_with_login(&self.source.spec.url, args).await
-    }
-
-    /// Returns the start of the repository's address, such as `https://git.example.com/`.
-    fn server(&self) -> String {
-        self.source.spec.url.split_inclusive('/').take(3).collect()
-    }
-
-    /// Like [`git`](Self::git), and sends the login to all addresses below `url`.
-    async fn git_with_login(&self, url: &str, args: &[&str]) -> Result<String, String> {
+        let server = self.server();
         let credentials = &self.source.credentials;
         let mut settings = vec![("core.hooksPath".to_owned(), "/dev/null".to_owned())];
         // For the author of a log entry, git would look up the name of the host.
         settings.push(("core.logAllRefUpdates".to_owned(), "false".to_owned()));
         settings.push(("user.email".to_owned(), "sandbox".to_owned()));
-        // With the address in their names, these settings do not apply to a submodule elsewhere.
+        // With the address in their names, these settings apply neither to a submodule nor to a redirect elsewhere.
         if !credentials.login.is_empty() {
-            let header = format!("Authorization: Basic {}", BASE64_STANDARD.encode(credentials.login.expose()));
-            settings.push((format!("http.{url}.extraHeader"), header));
-            settings.push((format!("http.{url}.followRedirects"), "false".to_owned()));
+            settings.push((format!("credential.{server}.helper"), CREDENTIAL_HELPER.to_owned()));
         }
         if !credentials.ca.is_empty() {
-            let server = self.server();
             settings.push((format!("http.{server}.sslCAInfo"), format!("{HOME}/ca.pem")));
         }
 
@@ -86,10 +76,18 @@ impl<'a> Repository<'a> {
         for (index, (key, value)) in settings.iter().enumerate() {
             command.env(format!("GIT_CONFIG_KEY_{index}"), key).env(format!("GIT_CONFIG_VALUE_{index}"), value);
         }
+        let login = String::from_utf8_lossy(credentials.login.expose());
+        let (user, password) = login.split_once(':').unwrap_or((&login, ""));
+        command.env("SKEP_GIT_USER", user).env("SKEP_GIT_PASSWORD", password);
         command.env("GIT_TERMINAL_PROMPT", "0").env("GIT_ALLOW_PROTOCOL", "https:ssh");
 
         let output = workspace::run(&mut command, |_| {}).await.map_err(|error| format!("cannot run git: {error}"))?;
         if output.has_succeeded { Ok(output.stdout) } else { Err(summary(&output.stderr)) }
+    }
+
+    /// Returns the start of the repository's address, such as `https://git.example.com/`.
+    fn server(&self) -> String {
+        self.source.spec.url.split_inclusive('/').take(3).collect()
     }
 
     /// Returns the latest commit of each branch that the source follows. Those of pull requests are not branches.
@@ -136,7 +134,7 @@ impl<'a> Repository<'a> {
             }
         }
 
-        self.git_with_login(&self.server(), &update).await.map(drop).map_err(|error| {
+        self.git(&update).await.map(drop).map_err(|error| {
             let message = format!("cannot get its submodules: {error}");
             if is_outage(&error) { CheckoutError::Server(message) } else { CheckoutError::Commit(message) }
         })
@@ -249,7 +247,7 @@ fn summary(stderr: &str) -> String {
 
     if stderr.contains("Permission denied (") {
         format!("{text}. The server does not accept the deploy key: 'skep git add' prints it again")
-    } else if stderr.contains("could not read Username") {
+    } else if stderr.contains("could not read Username") || stderr.contains("Authentication failed") {
         "the server has refused the login: repeat 'skep git add' with a valid token in --token-file".to_owned()
     } else {
         text

@@ -8,6 +8,7 @@
 //! - `connections` and `sessions` bring clients and browsers to the API.
 
 pub mod audit;
+mod changes;
 pub mod connections;
 pub mod peer;
 mod previews;
@@ -117,9 +118,13 @@ pub(super) async fn authorize(state: State, request: Request, next: Next) -> Res
         Err(error) => return error.into_response(),
     };
     let action = audit::describe(&state, &call).await;
-    let entry = action.map(|action| caller.entry(action));
+    let mut entry = action.map(|action| caller.entry(action));
     let application = if entry.is_some() { audit::history_subject(&state, &call).await } else { None };
+    let before = changes::Before::read(&state, &call.route, call.param()).await;
     let response = serve(&state, &peer, caller, call, body, next).await.into_response();
+    if let (Some(entry), Some(before)) = (&mut entry, before.filter(|_| response.status().is_success())) {
+        entry.changes = before.changes(&state).await.unwrap_or_default();
+    }
     match (entry, peer) {
         // The manager has recorded the request, with its user.
         (Some(entry), Peer::Manager) => tracing::info!(entry.action, "served a request of a manager"),

@@ -101,6 +101,7 @@ impl Swarm {
             failing_loops: [].into(),
             state_differences: [].into(),
             image_check: Default::default(),
+            ended_sessions: Default::default(),
             registry_logins: Vec::new(),
             version: crate::supported_version(),
             spec,

@@ -41,7 +41,6 @@ use skep_model::generic_resource::GenericResource;
 use skep_model::node::{EngineDescription, TlsInfo};
 use skep_model::node_ports::NodePorts;
 use skep_model::resources::{Platform, Resources};
-use skep_model::units::{ByteSize, NanoCpus};
 use skep_model::{ClusterVersion, NodeDescription, with_causes};
 use skep_overlay_net::{Overlay, OverlayConfig};
 use skep_pki::{KeyLock, LockError, NodeIdentity, UnlockKey};
@@ -564,16 +563,9 @@ impl Swarm {
 
     /// Returns the description that this node reports to the managers.
     pub(crate) fn description(&self, tls: TlsInfo) -> NodeDescription {
-        let hostname = skep_engine::host_name();
-        let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-        NodeDescription {
-            hostname,
+        let mut description = NodeDescription {
             platform: Platform { architecture: std::env::consts::ARCH.into(), os: "linux".into() },
-            resources: Resources {
-                nano_cpus: NanoCpus(i64::try_from(cpus).unwrap_or(1) * 1_000_000_000),
-                memory_bytes: ByteSize(skep_engine::memory_total()),
-                generic: self.config.generic.clone(),
-            },
+            resources: Resources { generic: self.config.generic.clone(), ..Resources::default() },
             engine: EngineDescription {
                 engine_version: skep_model::VERSION.into(),
                 labels: self.config.labels.clone(),
@@ -585,10 +577,11 @@ impl Swarm {
             routed_subnets: self.engine.networks().routed_subnets(),
             csi: Vec::new(),
             cluster_version: supported_version(),
-            has_docker: skep_docker::Installation::find().is_some_and(|docker| docker.has_data()),
             // The agent fills in the remaining fields.
             ..NodeDescription::default()
-        }
+        };
+        skep_worker::HostFacts::read().add_to(&mut description);
+        description
     }
 
     pub(crate) fn engine(&self) -> &Arc<Engine> {

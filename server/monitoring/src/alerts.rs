@@ -1,25 +1,25 @@
 //! Sends alerts to webhooks and mail servers.
 
+mod mail;
 mod text;
+mod webhook;
 
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use lettre::message::Mailbox;
-use lettre::message::header::ContentType;
-use lettre::{SmtpTransport, Transport as _};
 use reqwest::Url;
 use skep_api_types::monitoring::ReceiverRequest;
 use skep_loops::Loop;
 use skep_manager::Manager;
-use skep_manager::alerts::{self, AlertSender};
+use skep_manager::alerts::{self, AlertSender, SendError, SendResult};
 use skep_manager_core::problems::alerts::Message;
+use skep_model::SecretBytes;
 use skep_model::alert::{AlertFormat, ReceiverSpec};
 use skep_model::units::Nanos;
-use skep_model::{SecretBytes, with_causes};
 
-const TIMEOUT: Duration = Duration::from_secs(10);
+/// The time for all parts of a message, and for all of its recipients.
+const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 const DELAY_DEFAULT: Nanos = Nanos::from_secs(60);
 
 /// Checks a request and fills in its defaults, except for the name.
@@ -40,8 +40,8 @@ pub fn receiver_spec(request: ReceiverRequest) -> Result<ReceiverSpec, String> {
     }
     if let Some(first) = to.first() {
         from = if from.is_empty() { first.clone() } else { from };
-        to.iter().chain([&from]).try_for_each(|address| mailbox(address).map(drop))?;
-        mail_server(url)?;
+        to.iter().chain([&from]).try_for_each(|address| mail::mailbox(address).map(drop))?;
+        mail::server(url, &from)?;
     }
     Ok(ReceiverSpec { name, format, url: secret, from, to, delay: delay.unwrap_or(DELAY_DEFAULT) })
 }
@@ -59,76 +59,47 @@ fn parse_url(secret: &SecretBytes) -> Result<Url, String> {
     url.filter(is_valid).ok_or_else(|| "invalid URL: must start with https://, http://, smtps:// or smtp://".to_owned())
 }
 
-fn mailbox(address: &str) -> Result<Mailbox, String> {
-    address.parse().map_err(|_| format!("invalid e-mail address {address:?}"))
-}
-
-/// `smtp://` requires STARTTLS, unless the URL has `?tls=off`.
-fn mail_server(mut url: Url) -> Result<SmtpTransport, String> {
-    let query = match (url.scheme(), url.query()) {
-        ("smtps", None) | ("smtp", Some("tls=off")) => None,
-        ("smtp", None) => Some("tls=required"),
-        _ => return Err("invalid URL of the mail server: the only option is ?tls=off, for smtp://".to_owned()),
-    };
-    url.set_query(query);
-    let builder = SmtpTransport::from_url(url.as_str()).map_err(|error| with_causes(&error))?;
-    Ok(builder.timeout(Some(TIMEOUT)).build())
-}
-
 /// Sends the messages of one manager.
 #[derive(Debug)]
 pub struct Sender(pub Manager);
 
 impl AlertSender for Sender {
-    fn send<'a>(&'a self, receiver: &'a ReceiverSpec, message: &'a Message) -> BoxFuture<'a, Result<(), String>> {
+    fn send<'a>(&'a self, receiver: &'a ReceiverSpec, message: &'a Message) -> BoxFuture<'a, SendResult> {
         let tables = self.0.stale_view();
         let name =
             tables.cluster().map(|cluster| cluster.spec.name.clone()).filter(|name| !matches!(&**name, "" | "default"));
         let cluster = name.or_else(|| Some(tables.nodes.get(self.0.node())?.display_name())).unwrap_or_default();
-        async move {
-            let sent = tokio::time::timeout(TIMEOUT * 2, send(receiver, &cluster, message)).await;
-            sent.unwrap_or_else(|_| Err("the receiver does not answer".to_owned()))
-                .map_err(|error| format!("{error:.300}"))
-        }
+        async move { in_time(send(receiver, &cluster, message)).await }.boxed()
+    }
+
+    fn log_in<'a>(&'a self, receiver: &'a ReceiverSpec) -> BoxFuture<'a, Result<(), SendError>> {
+        in_time(async move {
+            if receiver.format != AlertFormat::Email {
+                return Ok(());
+            }
+            let server = mail::server(parse_url(&receiver.url)?, &receiver.from)?;
+            tokio::task::spawn_blocking(move || mail::log_in(&server)).await.map_err(|error| error.to_string())?
+        })
         .boxed()
     }
 }
 
-pub async fn send(receiver: &ReceiverSpec, cluster: &str, message: &Message) -> Result<(), String> {
-    let url = parse_url(&receiver.url)?;
-    let text = text::Text::new(cluster, message);
-    let failed = |error: reqwest::Error| with_causes(&error.without_url());
-    // Building a client reads hundreds of root certificates.
-    let builder = skep_http_client::builder().timeout(TIMEOUT);
-    let client =
-        async || tokio::task::spawn_blocking(|| builder.build()).await.map_err(|it| it.to_string())?.map_err(failed);
-    let request = match receiver.format {
-        AlertFormat::Email => return send_mail(receiver, url, text).await,
-        AlertFormat::Heartbeat => client().await?.get(url),
-        AlertFormat::Json => client().await?.post(url).json(&text.json(cluster, message)),
-        AlertFormat::Slack => client().await?.post(url).json(&text.slack()),
-        AlertFormat::Discord => client().await?.post(url).json(&text.discord()),
-        AlertFormat::Ntfy => {
-            let is_good = message.begun.is_empty() && message.events.is_empty();
-            let (priority, tags) = if is_good { ("3", "white_check_mark") } else { ("4", "warning") };
-            let request =
-                client().await?.post(url).query(&[("title", &*text.title), ("priority", priority), ("tags", tags)]);
-            request.body(text.ntfy())
-        }
-    };
-    let status = request.send().await.map_err(failed)?.status();
-    if status.is_success() { Ok(()) } else { Err(format!("the receiver answers with status {status}")) }
+/// Limits the time of an exchange with a receiver, and the length of its error.
+async fn in_time<T>(exchange: impl Future<Output = Result<T, SendError>>) -> Result<T, SendError> {
+    let result = tokio::time::timeout(SEND_TIMEOUT, exchange).await;
+    let result = result.unwrap_or_else(|_| Err("the receiver does not answer".to_owned().into()));
+    result.map_err(|error| SendError { reason: format!("{:.300}", error.reason), ..error })
 }
 
-async fn send_mail(receiver: &ReceiverSpec, url: Url, text: text::Text) -> Result<(), String> {
-    let mut mail =
-        lettre::Message::builder().from(mailbox(&receiver.from)?).subject(text.title).header(ContentType::TEXT_PLAIN);
-    for address in &receiver.to {
-        mail = mail.to(mailbox(address)?);
+pub async fn send(receiver: &ReceiverSpec, cluster: &str, message: &Message) -> SendResult {
+    let url = parse_url(&receiver.url)?;
+    let text = text::Text::new(cluster, message);
+    if receiver.format == AlertFormat::Email {
+        let receiver = receiver.clone();
+        let sending = tokio::task::spawn_blocking(move || mail::send(&receiver, url, text));
+        return sending.await.map_err(|error| error.to_string())?;
     }
-    let mail = mail.message_id(None).body(text.body).map_err(|error| with_causes(&error))?;
-    let send = move || mail_server(url)?.send(&mail).map(drop).map_err(|error| error.to_string());
-    tokio::task::spawn_blocking(send).await.map_err(|error| error.to_string())?
+    webhook::send(receiver.format, &url, &text, cluster, message).await.map(|()| Vec::new())
 }
 
 /// Sends the alerts of a manager. Never returns.

@@ -37,7 +37,7 @@ pub struct ProblemQuery {
     subject: String,
     /// The application in whose directory the client runs. `subject` may be one of its short names.
     application: String,
-    /// Whether to add the last lines of the logs of failed tasks, and the changes that came just before problems.
+    /// Whether to add the last lines of the logs of failed tasks.
     logs: String,
     /// Whether to say if the cluster would survive the loss of a node.
     survival: String,
@@ -49,7 +49,10 @@ pub async fn explanation(state: &DaemonState, query: ProblemQuery) -> Result<Exp
     let tables = manager.read().await?;
     let reachable = manager.reachable().await;
     let mut explanation = compute(|| select(&tables, problems::find(&tables, &reachable, now()), &query))?;
-    compute(|| problems::sort(&tables, &mut explanation.problems));
+    compute(|| {
+        problems::sort(&tables, &mut explanation.problems);
+        problems::merge(&tables, &mut explanation.problems);
+    });
     if query.subject.is_empty() {
         explanation.notes.extend(problems::single_point_of_failure(&tables, &reachable));
         explanation.notes.extend(skep_manager_core::managed_volumes::backup_note(&tables));
@@ -67,12 +70,6 @@ pub async fn explanation(state: &DaemonState, query: ProblemQuery) -> Result<Exp
         explanation.survival = compute(|| survival::summary(&tables, &quorum, now()));
     }
     if is_on(&query.logs) {
-        if explanation.problems.iter().any(Problem::is_of_service) {
-            let events = crate::history::recent_events(state, &tables).await;
-            for problem in &mut explanation.problems {
-                problem.evidence.extend(problems::history::preceding_change(&tables, &events, problem));
-            }
-        }
         let with_task = explanation.problems.iter_mut().filter(|problem| !problem.task.is_empty()).take(LOGS_MAX);
         let read = async |problem: &mut Problem| problem.log = last_lines(state, &tables, &problem.task).await;
         futures::future::join_all(with_task.map(read).collect::<Vec<_>>()).await;
@@ -86,6 +83,7 @@ fn service_notes<'a>(tables: &Tables, services: impl Iterator<Item = &'a Arc<Ser
         [
             problems::interruption_note(tables, service, now()),
             problems::restart_note(tables, service, now()),
+            problems::idle_note(service),
             problems::socket_warning(tables, service.owner, &service.spec),
             skep_manager_core::managed_volumes::pause_note(tables, service),
         ]

@@ -185,7 +185,7 @@ fn read_all(engine: &Engine, routes: &[RouteMetrics]) -> Vec<(MetricKind, String
     for container in engine.containers().list() {
         let Some(service) = container.config.labels.get(SERVICE_NAME_LABEL) else { continue };
         let ContainerState::Running(running) = &container.state else { continue };
-        let Ok(usage) = engine.containers().usage_totals(&container.id) else { continue };
+        let Ok(usage) = engine.containers().counters(&container.id).map(|counters| counters.totals()) else { continue };
         let has_own_network = !matches!(
             container.config.network,
             skep_engine::NetworkMode::Host | skep_engine::NetworkMode::Container(_)

@@ -166,19 +166,19 @@ impl ServiceTally {
         let (_, sample) = self.samples.back_mut().expect("a period is open");
         sample.has_plain_failure |= has_failed && is_plain(record);
         sample.start_page_served += u64::from(is_start_page && !has_failed);
-        sample.start_page_failed += u64::from(is_start_page && has_failed);
+        sample.start_page_failed += u64::from(is_start_page && has_failed && is_plain(record));
         let requests = if has_failed { &mut sample.failed } else { &mut sample.served };
         requests.add(Requests { count: 1, only_client: Some(record.client) });
     }
 }
 
-/// Returns whether a request has neither a query nor a body to provoke an error.
+/// Returns whether a request has no query, body, cookie or password to provoke an error.
 fn is_plain(record: &RequestRecord) -> bool {
-    record.method == "GET" && !record.has_query
+    record.method == "GET" && !record.has_query && !record.has_credentials
 }
 
 fn is_start_page(record: &RequestRecord) -> bool {
-    is_plain(record) && record.is_start_page
+    record.method == "GET" && !record.has_query && record.is_start_page
 }
 
 /// Returns a hash that is the same for `/orders/17?page=2` and `/orders/18?page=3`.
@@ -216,6 +216,7 @@ mod tests {
             is_from_task: true,
             is_start_page: path.split('?').next() == Some("/"),
             has_query: path.contains('?'),
+            has_credentials: false,
             route: "shop.test".into(),
             task_wait: Some(Duration::from_secs(latency_secs)),
         }
@@ -226,6 +227,14 @@ mod tests {
         let tally = RequestTally::default();
         tally.add(&[request("/cart", 200, 0), RequestRecord { service: "api".into(), ..request("/cart", 500, 0) }]);
         assert_eq!(tally.samples("api", Timestamp::NEVER)[0].failed.count, 1);
+    }
+
+    #[test]
+    fn cookie_may_have_provoked_a_failure() {
+        let tally = RequestTally::default();
+        tally.add(&[RequestRecord { has_credentials: true, ..request("/", 500, 0) }]);
+        let sample = tally.samples("web", Timestamp::NEVER)[0];
+        assert_eq!((sample.failed.count, sample.has_plain_failure, sample.start_page_failed), (1, false, 0));
     }
 
     #[test]

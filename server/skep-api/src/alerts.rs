@@ -7,7 +7,7 @@ use axum::extract::Path;
 use skep_api_types::monitoring as api;
 use skep_http::json::{JsonBody, parse};
 use skep_http::{ApiError, Caller, State};
-use skep_manager::alerts::AlertSender as _;
+use skep_manager::alerts::{AlertSender as _, SendError};
 use skep_manager_core::control::Command;
 use skep_manager_core::problems::alerts::{AlertCommand, Message};
 use skep_model::AlertReceiver;
@@ -32,7 +32,7 @@ pub(super) async fn list(state: State) -> Result<Json<Vec<api::Receiver>>, ApiEr
         receivers
             .map(|it| api::Receiver {
                 open: it.open.len(),
-                error: it.error.clone().unwrap_or_default(),
+                error: it.error.clone().unwrap_or_else(|| it.refused_recipients.join("; ")),
                 ..describe(&it.spec)
             })
             .collect(),
@@ -47,6 +47,10 @@ pub(super) async fn add(state: State, caller: Caller, body: JsonBody) -> Result<
         let base = format!("{:?}", spec.format).to_lowercase();
         let mut names = std::iter::once(base.clone()).chain((2..).map(|number: u32| format!("{base}-{number}")));
         spec.name = names.find(|name| tables.alert_receivers.by_name(name).is_none()).unwrap_or_default();
+    }
+    // A server that is only away for now is a problem of the cluster until it returns.
+    if let Err(SendError { reason, is_permanent: true }) = Sender(manager.clone()).log_in(&spec).await {
+        return Err(ApiError::bad_request(format!("the mail server refuses the login: {reason}")));
     }
     let described = describe(&spec);
     manager.execute(caller.principal(), Command::Alerts { command: AlertCommand::Add { spec } }).await?;
@@ -64,5 +68,11 @@ pub(super) async fn test(state: State, Path(name): Path<String>) -> Result<(), A
     let manager = state.swarm.manager().await?;
     let receiver = find(&*manager.read().await?, &name)?.clone();
     let sent = Sender(manager).send(&receiver.spec, &Message::default()).await;
-    sent.map_err(|error| ApiError::unavailable(format!("cannot send an alert to {name}: {error}")))
+    match sent {
+        Ok(refused) if refused.is_empty() => Ok(()),
+        Ok(refused) => {
+            Err(ApiError::unavailable(format!("only some recipients of {name} got it: {}", refused.join("; "))))
+        }
+        Err(error) => Err(ApiError::unavailable(format!("cannot send an alert to {name}: {}", error.reason))),
+    }
 }

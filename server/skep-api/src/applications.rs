@@ -28,7 +28,7 @@ use skep_manager_core::applications::{
 };
 use skep_manager_core::control::Command;
 use skep_manager_core::outcome::Outcome;
-use skep_manager_core::problems::{socket_warning, waiting_reason};
+use skep_manager_core::problems::{exclusive_warning, socket_warning, waiting_reason};
 use skep_model::application::ApplicationSpec;
 use skep_model::owned_image::OwnedImage;
 use skep_model::owner::NAMESPACE_LABEL;
@@ -389,6 +389,7 @@ fn dry_run(
     }
     let specs: Vec<&ServiceSpec> = dry_run.after.services.iter().map(|service| &service.spec).collect();
     warnings.extend(skep_manager_core::managed_volumes::plan_warnings(tables, &specs));
+    warnings.extend(specs.iter().filter_map(|spec| exclusive_warning(tables, spec)));
     let deployed = applications::services_of(&dry_run.tables, &dry_run.application);
     warnings.extend(deployed.filter_map(|service| socket_warning(&dry_run.tables, service.owner, &service.spec)));
     warnings.sort();

@@ -343,6 +343,9 @@ routes! {
     /// Creates the next version of a secret, and starts to update the services that use it.
     post "/secrets/{id}/rotate" (DEPLOYER.when(Condition::Command)) => payloads::rotate_secret
         [body: api::application::RotateRequest, returns: api::application::Rotation];
+    /// Creates the next version of a config, and starts to update the services that use it.
+    post "/configs/{id}/rotate" (DEPLOYER.when(Condition::Command)) => payloads::rotate_config
+        [body: api::application::RotateRequest, returns: api::application::Rotation];
     /// Creates a one-off container, which is removed when the client disconnects.
     post "/services/{id}/run" (DEPLOYER.when(Condition::Command)) => services::one_off::create
         [body: skep_model::one_off::OneOffSpec, streams: api::commands::OneOffStatus];

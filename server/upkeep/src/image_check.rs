@@ -35,6 +35,10 @@ pub async fn run(state: Arc<DaemonState>, manager: Manager, rounds: Loop) {
         let tables = manager.stale_view();
         let Some((services, is_complete)) = due_services(&tables, now()) else { continue };
 
+        if is_complete {
+            crate::registries::check_passwords(&state, &manager, &rounds).await;
+        }
+
         let mut result = CheckResult { is_complete, ..CheckResult::default() };
         for service in services {
             let check = ServiceCheck { state: &state, tables: &tables, service: &service };

@@ -7,6 +7,7 @@ use std::time::Duration;
 use skep_http::DaemonState;
 use skep_http::caller::now;
 use skep_images::credentials::Credentials;
+use skep_images::pull_error::PullError;
 use skep_loops::Loop;
 use skep_manager::Manager;
 use skep_manager_core::access::registry_logins::{self, LoginCommand};
@@ -41,6 +42,30 @@ pub async fn verified(state: &DaemonState, mut login: RegistryLogin) -> Result<R
         .map_err(|_| format!("registry {} did not respond within {TIMEOUT:?}", login.registry))?
         .map_err(|error| with_causes(&error))?;
     Ok(RegistryLogin { renewed_at: now(), error: None, ..login })
+}
+
+/// Tries the stored passwords, and records which of them their registries refuse. Those from a command are renewed instead.
+pub(crate) async fn check_passwords(state: &DaemonState, manager: &Manager, rounds: &Loop) {
+    let tables = manager.stale_view();
+    let stored = registry_logins::all(&tables).filter(|(_, login)| login.command.is_empty());
+    for (application, old) in Vec::from_iter(stored) {
+        let credentials = Credentials::Basic { username: old.username.clone(), password: old.password.clone() };
+        let transfer = state.engine.images().transfer();
+        let error = match rounds.step(tokio::time::timeout(TIMEOUT, transfer.login(&old.registry, &credentials))).await
+        {
+            Ok(Ok(())) => None,
+            Ok(Err(error @ PullError::Login { is_refused: true, .. })) => Some(format!("{:.500}", error.to_string())),
+            // An outage says nothing about the password.
+            Ok(Err(_)) | Err(_) => continue,
+        };
+        if error.is_some() != old.error.is_some() {
+            let application = application.map(|application| application.name.clone());
+            let command =
+                LoginCommand::Renew { previous: old.renewed_at, login: RegistryLogin { error, ..old.clone() } };
+            // After an error, the next check finds the same.
+            drop(manager.execute(Principal::Root, Command::RegistryLogin { application, command }).await);
+        }
+    }
 }
 
 async fn read_password(command: &str) -> Result<SecretBytes, String> {

@@ -13,7 +13,7 @@ use nix::sys::stat::{UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
 use xattr::FileExt as _;
 
-use crate::sys::proc_path;
+use crate::sys::{self, proc_path};
 
 /// The highest total size of a file's extended attributes. A file with more fails the copy.
 const XATTRS_LEN_MAX: usize = 512 << 10;
@@ -21,6 +21,8 @@ const XATTRS_LEN_MAX: usize = 512 << 10;
 /// copied nor removed. XFS shows each ACL a second time as `trusted.SGI_ACL_*`.
 const HOST_XATTRS: [&[u8]; 5] = [b"security.selinux", b"security.ima", b"security.evm", b"trusted.SGI_ACL_", b"btrfs."];
 const PERMISSION_BITS: u32 = 0o7777;
+/// The bit of [`Attributes::mode`] for `chattr +C`. Only Btrfs has that flag, so comparisons ignore it.
+const NO_COPY_ON_WRITE: u32 = 1 << 31;
 
 type Xattrs = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -40,10 +42,12 @@ pub struct Attributes {
 impl Attributes {
     /// Reads the attributes of a file. A directory must be open. Other files may be opened with `O_PATH`.
     pub(crate) fn read(file: &File, meta: &Metadata) -> io::Result<Self> {
+        let may_have_flag = (meta.is_dir() || meta.is_file()) && sys::is_on_btrfs(file);
+        let has_flag = may_have_flag && sys::has_no_copy_on_write(&File::open(proc_path(file))?)?;
         Ok(Self {
             uid: meta.uid(),
             gid: meta.gid(),
-            mode: meta.mode() & PERMISSION_BITS,
+            mode: meta.mode() & PERMISSION_BITS | if has_flag { NO_COPY_ON_WRITE } else { 0 },
             accessed: (meta.atime(), meta.atime_nsec()),
             modified: (meta.mtime(), meta.mtime_nsec()),
             xattrs: read_xattrs(file, meta)?,
@@ -52,16 +56,28 @@ impl Attributes {
 
     /// Returns whether all attributes are equal, except for the time of the last access.
     pub(crate) fn matches(&self, other: &Self) -> bool {
-        (self.uid, self.gid, self.mode, self.modified) == (other.uid, other.gid, other.mode, other.modified)
+        (self.uid, self.gid, self.modified) == (other.uid, other.gid, other.modified)
+            && self.mode & PERMISSION_BITS == other.mode & PERMISSION_BITS
             && self.xattrs == other.xattrs
+    }
+
+    /// Returns whether the file has `chattr +C`, which keeps a database on Btrfs from fragmenting.
+    pub(crate) const fn has_no_copy_on_write(&self) -> bool {
+        self.mode & NO_COPY_ON_WRITE != 0
     }
 
     /// Gives a file these attributes. Returns whether any of them differed.
     pub(crate) fn apply(&self, file: &File) -> io::Result<bool> {
         let meta = file.metadata()?;
         let mut found = Self::read(file, &meta)?;
-        if found == *self {
-            return Ok(false);
+        // A regular file gets this flag when it is created.
+        let lacks_flag =
+            meta.is_dir() && self.has_no_copy_on_write() && !found.has_no_copy_on_write() && sys::is_on_btrfs(file);
+        if lacks_flag {
+            sys::set_no_copy_on_write(file, true)?;
+        }
+        if found.matches(self) && found.accessed == self.accessed {
+            return Ok(lacks_flag);
         }
         let path = proc_path(file);
 

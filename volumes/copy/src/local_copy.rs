@@ -64,6 +64,7 @@ pub fn copy_tree(from: &Path, to: &Path, observer: &dyn Observer) -> Result<(), 
         check(observer, None)?;
         leave_to(entry.depth, &mut dirs, &mut target).map_err(|cause| target.error(cause))?;
         let path = paths.visit(entry);
+        target.is_next_file_overwritten = entry.attributes.has_no_copy_on_write();
         let copied = match &entry.kind {
             Kind::Directory => target.enter(&entry.name).map(|()| dirs.push(entry)),
             Kind::File(_) => target.open_file(&entry.name, None).and_then(|copy| {

@@ -170,6 +170,8 @@ pub(crate) enum Update<'a> {
         message: &'a str,
         is_temporary: bool,
     },
+    /// Says that the next `File` has `chattr +C`. A file only takes that flag while it is empty.
+    NoCopyOnWrite,
 }
 
 /// The result of all passes.

@@ -197,6 +197,9 @@ impl Sender<'_, '_> {
     ) -> Result<Consumed, CopyError> {
         let entry = &pass.scan.tree[changed.index];
         let file = pass.open(changed)?;
+        if entry.attributes.has_no_copy_on_write() {
+            self.link.push(&Update::NoCopyOnWrite)?;
+        }
         let chunks = match &file.table {
             Some(table) => {
                 self.send_large_file(pass, changed, &file, table, reader)?;

@@ -80,18 +80,34 @@ pub(crate) fn clone_range(from: &File, to: &File, range: Range<u64>) -> io::Resu
 
 /// Gives the empty file `to` the same setting for copy-on-write as `from`. Btrfs only clones between such files.
 pub(crate) fn match_copy_on_write(from: &File, to: &File) -> io::Result<()> {
-    let flags_of = |file: &File| {
-        let mut flags: libc::c_int = 0;
-        // SAFETY: the kernel writes one `int`.
-        check(unsafe { libc::ioctl(file.as_raw_fd(), libc::FS_IOC_GETFLAGS, &raw mut flags) }).map(|()| flags)
-    };
-    let before = flags_of(to)?;
-    let flags = (before & !NO_COPY_ON_WRITE) | (flags_of(from)? & NO_COPY_ON_WRITE);
+    set_no_copy_on_write(to, has_no_copy_on_write(from)?)
+}
+
+fn flags_of(file: &File) -> io::Result<libc::c_int> {
+    let mut flags: libc::c_int = 0;
+    // SAFETY: the kernel writes one `int`.
+    check(unsafe { libc::ioctl(file.as_raw_fd(), libc::FS_IOC_GETFLAGS, &raw mut flags) }).map(|()| flags)
+}
+
+/// Returns whether an open file or directory has the flag that `chattr +C` sets.
+pub(crate) fn has_no_copy_on_write(file: &File) -> io::Result<bool> {
+    Ok(flags_of(file)? & NO_COPY_ON_WRITE != 0)
+}
+
+/// Sets or clears that flag of a directory or an empty file.
+pub(crate) fn set_no_copy_on_write(file: &File, is_set: bool) -> io::Result<()> {
+    let before = flags_of(file)?;
+    let flags = if is_set { before | NO_COPY_ON_WRITE } else { before & !NO_COPY_ON_WRITE };
     if flags == before {
         return Ok(());
     }
     // SAFETY: the kernel reads one `int`.
-    check(unsafe { libc::ioctl(to.as_raw_fd(), libc::FS_IOC_SETFLAGS, &raw const flags) })
+    check(unsafe { libc::ioctl(file.as_raw_fd(), libc::FS_IOC_SETFLAGS, &raw const flags) })
+}
+
+/// Returns whether a file, which may be opened with `O_PATH`, is on Btrfs.
+pub(crate) fn is_on_btrfs(file: &File) -> bool {
+    nix::sys::statfs::fstatfs(file).is_ok_and(|stats| stats.filesystem_type() == nix::sys::statfs::BTRFS_SUPER_MAGIC)
 }
 
 /// Starts writing a file's dirty pages to disk. The sync that follows reports any errors.

@@ -21,19 +21,22 @@ use crate::cursor::Cursor;
 use crate::error::CopyError;
 use crate::inode::{Inode, open_root};
 use crate::stamp::id_of;
+use crate::sys;
 use crate::tree::Special;
 
 /// A position in the receiver's tree, with the operations that change the entries there.
 pub(crate) struct Target {
     root: File,
     cursor: Cursor,
+    /// Whether the next file that is opened gets `chattr +C`, if it is new.
+    pub(crate) is_next_file_overwritten: bool,
 }
 
 impl Target {
     pub(crate) fn new(root: &Path) -> Result<Self, CopyError> {
         let mut cursor = Cursor::without_names();
         open_root(root).and_then(|root| cursor.enter(root)).map_err(CopyError::of_root)?;
-        Ok(Self { root: open_root(root).map_err(CopyError::of_root)?, cursor })
+        Ok(Self { root: open_root(root).map_err(CopyError::of_root)?, cursor, is_next_file_overwritten: false })
     }
 
     /// Returns the path of the entry that the last operation named.
@@ -72,10 +75,15 @@ impl Target {
 
     /// Opens a regular file for writing, and truncates it to `kept` bytes. With `None`, replaces it with a new file.
     pub(crate) fn open_file(&mut self, name: &[u8], kept: Option<u64>) -> io::Result<File> {
+        let is_overwritten = std::mem::take(&mut self.is_next_file_overwritten);
         let Some(kept) = kept else {
             self.ensure_removed(name)?;
             let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC;
-            return Ok(openat(self.dir()?, name, flags, Mode::S_IRUSR | Mode::S_IWUSR)?.into());
+            let file = File::from(openat(self.dir()?, name, flags, Mode::S_IRUSR | Mode::S_IWUSR)?);
+            if is_overwritten && sys::is_on_btrfs(&file) {
+                sys::set_no_copy_on_write(&file, true)?;
+            }
+            return Ok(file);
         };
         let existing = self.keep_if(name, |inode| inode.meta.is_file())?;
         let Some(inode) = existing.filter(|inode| inode.meta.len() >= kept) else {

@@ -471,3 +471,16 @@ fn rate_is_limited() {
     // 300 kB take 300 ms at this rate, of which the first 100 ms may be a burst.
     assert!(start.elapsed() >= Duration::from_millis(200));
 }
+
+#[test]
+fn copy_keeps_chattr_c() {
+    on_each(&[BTRFS], |pair, _| {
+        fs::create_dir(pair.from.join("db")).unwrap();
+        assert!(Command::new("chattr").arg("+C").arg(pair.from.join("db")).status().unwrap().success());
+        pair.create_file("db/table", MIB);
+        pair.create_file("log", MIB);
+        pair.update();
+        let has_flag = |name| crate::sys::has_no_copy_on_write(&File::open(pair.to.copy.dir.join(name)).unwrap());
+        assert_eq!(["db", "db/table", "log"].map(|name| has_flag(name).unwrap()), [true, true, false]);
+    });
+}

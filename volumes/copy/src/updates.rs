@@ -110,6 +110,10 @@ impl<'a> Updater<'a> {
                     Ok(())
                 }
                 (Update::Enter { name }, None, _) => target.enter(name),
+                (Update::NoCopyOnWrite, None, _) => {
+                    target.is_next_file_overwritten = true;
+                    Ok(())
+                }
                 (Update::Leave { attributes }, None, _) => target.leave(&attributes).map(|changed_dir| {
                     if let Some(dir) = changed_dir {
                         self.unsynced.add(dir);
@@ -255,7 +259,7 @@ fn space_for(update: &Update<'_>) -> u64 {
         Update::Leave { attributes } | Update::Close { attributes } | Update::Special { attributes, .. } => {
             DISK_BLOCK_LEN + attributes.xattrs_len() as u64
         }
-        Update::Progress { .. } => 0,
+        Update::Progress { .. } | Update::NoCopyOnWrite => 0,
         _ => DISK_BLOCK_LEN,
     }
 }

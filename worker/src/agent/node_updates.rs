@@ -49,6 +49,7 @@ pub(super) struct NodeUpdates {
     volume_uses: watch::Receiver<()>,
     /// The result of [`standalone_users`] in the last description.
     standalone_users: BTreeMap<String, String>,
+    oom_kills: crate::oom_kills::OomKills,
     work: VolumeWork,
     copy_sizes: watch::Receiver<BTreeMap<CopyId, u64>>,
     unreachable: watch::Receiver<BTreeSet<NodeId>>,
@@ -89,13 +90,14 @@ impl NodeUpdates {
             local_volumes: config.engine.volumes().changes(),
             volume_uses: config.engine.volumes().use_changes(),
             standalone_users: BTreeMap::new(),
+            oom_kills: Default::default(),
             work: config.work.clone(),
             copy_sizes: config.work.copies().sizes(),
             unreachable: config.overlay.unreachable(),
             firewall_problems: config.engine.networks().firewall_problems(),
             proxy_problem,
             floating_ip_problem,
-            running_in_docker: watch_docker(config.description.has_docker),
+            running_in_docker: watch_docker(),
             is_shutting_down: config.shutdown.is_given(),
             applied_revision,
             // `next` sets the period.
@@ -181,7 +183,10 @@ impl NodeUpdates {
     fn has_host_changed(&mut self) -> bool {
         let conflicts = host_state::port_conflicts(&self.overlay, &self.description.port_conflicts);
         let before = std::mem::replace(&mut self.description.port_conflicts, conflicts);
-        self.update_disk()
+        let kills = std::mem::replace(&mut self.description.oom_kills, self.oom_kills.poll(&self.engine));
+        self.update_hardware()
+            || self.update_disk()
+            || kills != self.description.oom_kills
             || self.update_subnets()
             || self.update_exited_tasks()
             || before != self.description.port_conflicts
@@ -195,6 +200,14 @@ impl NodeUpdates {
             || (self.host_addresses)() != self.description.addresses
             || self.is_clock_report_due()
             || self.loops.stuck().keys().ne(self.description.failing_loops.keys())
+    }
+
+    /// Reads the host's name, CPUs and memory, and whether it has Docker. Returns whether any of these has changed.
+    fn update_hardware(&mut self) -> bool {
+        let facts = host_state::HostFacts::read();
+        let before = host_state::HostFacts::of(&self.description);
+        facts.add_to(&mut self.description);
+        facts != before
     }
 
     /// Returns whether the last description is older than [`CLOCK_INTERVAL`], or the clock has been set back since.
@@ -285,10 +298,14 @@ enum Due {
 
 /// Returns what a Docker on this host runs, so that the leader notices an old copy of an adopted application. The polls end with
 /// the receiver.
-fn watch_docker(has_docker: bool) -> watch::Receiver<BTreeSet<String>> {
+fn watch_docker() -> watch::Receiver<BTreeSet<String>> {
     let (sender, receiver) = watch::channel(BTreeSet::new());
     tokio::spawn(async move {
-        while has_docker && !sender.is_closed() {
+        while !sender.is_closed() {
+            if !host_state::has_docker() {
+                tokio::time::sleep(HOST_CHECK_INTERVAL).await;
+                continue;
+            }
             let asked = async { Docker::connect().await?.running().await };
             let running = tokio::time::timeout(HOST_CHECK_INTERVAL, asked).await.ok().and_then(Result::ok);
             let running = running.into_iter().flatten().take(DOCKER_CONTAINERS_MAX).collect();

@@ -16,7 +16,7 @@ const REPORTS_MAX: usize = 2000;
 pub(super) enum Change {
     /// The existing volume gets the order's id.
     Assign,
-    /// An empty volume is created with the order's id.
+    /// A volume is created with the order's id. It is empty, unless it only lacked its record.
     Create,
     /// A copy is created with the files of the order's image. That can take long, and is done separately.
     Seed,
@@ -58,7 +58,10 @@ pub(super) fn next_change(
     // A volume that mounts a device is no copy, but it is deleted like one.
     let is_suitable = |it: &LocalVolume| !it.has_device() || order.state == CopyState::Deleted;
     let may_assign = is_new && volume.is_some_and(|it| is_suitable(it) && it.copy.and_then(state_of).is_none());
+    let has_lost_record = !order.is_unconfirmed && !is_aside && !is_deleted && inventory.damaged.contains(name);
     match order.state {
+        // The generation next to the data still shows whether it is the latest.
+        CopyState::Current | CopyState::Outdated | CopyState::Trashed if has_lost_record => Ok(Some(Change::Create)),
         CopyState::Current | CopyState::Outdated | CopyState::Trashed | CopyState::Deleted if may_assign => {
             Ok(Some(Change::Assign))
         }
@@ -155,6 +158,7 @@ mod tests {
             (Current, false, aside(with_volume(Some(UNLISTED))), set_aside(UNLISTED)),
             (Current, false, aside(with_volume(None)), Err("in the way")),
             (Current, false, empty(), Err("is missing")),
+            (Current, false, CopyInventory { damaged: ["data".into()].into(), ..empty() }, Ok(Some(Change::Create))),
             (Current, false, with_volume(None), Err("is missing")),
             (Current, true, empty(), Ok(Some(Change::Create))),
             (Current, true, deleted(empty()), Err("was removed")),

@@ -58,10 +58,13 @@ fn measure(host: &Host) {
     let without = usage(100);
     let stream = |viewer: usize| host.dir().join(format!("viewer{viewer}"));
     for viewer in 0..VIEWERS {
-        host.spawn(
-            "curl",
-            &["-sN", "-b", &cookies, "-o", &stream(viewer).display().to_string(), &format!("{site}/live?page=/")],
-        );
+        // curl writes the frames of the WebSocket to the file as they are.
+        let output = stream(viewer).display().to_string();
+        let origin = format!("-HOrigin: {site}");
+        let upgrade = ["-HConnection: Upgrade", "-HUpgrade: websocket", "-HSec-WebSocket-Version: 13"];
+        let key = "-HSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==";
+        let url = format!("{site}/live?page=/");
+        host.spawn("curl", &[&upgrade[..], &[key, &origin, "-sN", "-b", &cookies, "-o", &output, &url]].concat());
     }
     std::thread::sleep(Duration::from_secs(2));
     let appear = |number: usize| {

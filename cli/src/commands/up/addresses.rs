@@ -8,7 +8,7 @@ use skep_api_types::route::{RouteCertificateState, RouteList, RouteStatus};
 use skep_api_types::system::Info;
 use skep_api_types::task::Task;
 use skep_model::TaskState;
-use skep_model::port::{DATABASE_PORTS, PortConfig, Protocol, PublishMode};
+use skep_model::port::{DATABASE_PORTS, PortConfig, PortRange, Protocol, PublishMode, service_ranges};
 use tokio::signal::unix::Signal;
 
 use crate::client::Client;
@@ -48,14 +48,13 @@ pub(in crate::commands) async fn print(
     for service in &services {
         let short = short_name(stack, &service.spec.name);
         rows.extend(service.spec.routes.iter().map(|route| vec![short.to_owned(), route.url()]));
-        for port in
-            service.endpoint.ports.iter().filter(|port| port.protocol == Protocol::Tcp && port.published_port != 0)
-        {
-            let hosts = match port.publish_mode {
+        let ports = service.endpoint.ports.iter();
+        for range in service_ranges(ports.filter(|port| port.protocol == Protocol::Tcp && port.published_port != 0)) {
+            let hosts = match range.kind.publish_mode {
                 PublishMode::Ingress => BTreeSet::from([info.swarm.node_addr.clone()]),
                 PublishMode::Host => node_addresses(client, &service.id).await?,
             };
-            rows.extend(hosts.iter().map(|host| vec![short.to_owned(), address(port, host)]));
+            rows.extend(hosts.iter().map(|host| vec![short.to_owned(), address(&range, host)]));
         }
     }
     print_aligned(&rows)?;
@@ -113,10 +112,12 @@ async fn node_addresses(client: &Client, service: &str) -> anyhow::Result<BTreeS
     Ok(hosts.map(|node| node.status.addr.clone()).collect())
 }
 
-fn address(port: &PortConfig, host: &str) -> String {
+fn address(range: &PortRange<&PortConfig>, host: &str) -> String {
+    let port = range.kind;
     let host = port.host_ip.filter(|ip| !ip.is_unspecified()).map_or_else(|| host.to_owned(), |ip| ip.to_string());
-    let socket = socket(&host, &port.published_port.to_string());
+    let socket = socket(&host, &range.published.to_string());
     match port.target_port {
+        _ if range.published.first != range.published.last => socket,
         target if NON_HTTP_PORTS.contains(&target) || DATABASE_PORTS.contains(&target) => socket,
         target if HTTPS_PORTS.contains(&target) => format!("https://{socket}"),
         _ => format!("http://{socket}"),
@@ -131,7 +132,8 @@ mod tests {
     fn addresses_depend_on_the_port_in_the_container() {
         let port = |target_port, host_ip: Option<&str>| {
             let host_ip = host_ip.map(|ip| ip.parse().unwrap());
-            address(&PortConfig { target_port, published_port: 8000, host_ip, ..PortConfig::default() }, "10.0.0.1")
+            let port = PortConfig { target_port, published_port: 8000, host_ip, ..PortConfig::default() };
+            address(&service_ranges([&port])[0], "10.0.0.1")
         };
         assert_eq!(port(80, None), "http://10.0.0.1:8000");
         assert_eq!(port(443, Some("0.0.0.0")), "https://10.0.0.1:8000");

@@ -92,6 +92,23 @@ impl CgroupDriver {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Cgroup(PathBuf);
 
+/// Reads the counters of a container's cgroup.
+#[derive(Debug)]
+pub struct Counters(pub(crate) Cgroup);
+
+impl Counters {
+    #[must_use]
+    pub fn totals(&self) -> UsageTotals {
+        self.0.totals()
+    }
+
+    /// Returns the number of processes that the kernel has killed for lack of memory since the container started.
+    #[must_use]
+    pub fn oom_kills(&self) -> u64 {
+        super::oom::kill_count(&std::fs::read_to_string(self.0.oom_counter_file()).unwrap_or_default())
+    }
+}
+
 impl Cgroup {
     pub(crate) fn new(driver: CgroupDriver, parent: &str, id: &str) -> Self {
         if driver == CgroupDriver::Systemd {

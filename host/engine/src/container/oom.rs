@@ -56,13 +56,15 @@ impl OomKillDetector {
     pub(crate) fn any(&mut self, id: &str, pid: i32) -> bool {
         self.logged_kills.extend(self.log.iter_mut().flat_map(records).filter(|record| reports_kill(record, id, pid)));
         match fs::read_to_string(&self.counter) {
-            // Both cgroup versions count kills in a line `oom_kill N`.
-            Ok(counts) => {
-                counts.lines().filter_map(|line| line.strip_prefix("oom_kill ")).any(|count| count.trim() != "0")
-            }
+            Ok(counts) => kill_count(&counts) > 0,
             Err(_) => !self.logged_kills.is_empty(),
         }
     }
+}
+
+/// Returns the number of kills in the text of a cgroup's counter. Both cgroup versions have a line `oom_kill N`.
+pub(crate) fn kill_count(counts: &str) -> u64 {
+    counts.lines().find_map(|line| line.strip_prefix("oom_kill ")?.trim().parse().ok()).unwrap_or(0)
 }
 
 /// Returns the size of the killed process in bytes if the whole host has run out of memory. It is 0 if `records` lack it.

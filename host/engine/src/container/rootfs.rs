@@ -366,6 +366,26 @@ const SYSTEMD_RESOLVED: &str = "/run/systemd/resolve/resolv.conf";
 /// uses the same fallback.
 const FALLBACK_SERVERS: [&str; 2] = ["8.8.8.8", "8.8.4.4"];
 
+/// Refuses a setting that would add a line to `/etc/hosts`, `/etc/hostname` or `/etc/resolv.conf`.
+pub(crate) fn check_etc(config: &ContainerConfig) -> Result<(), String> {
+    let aliases = Vec::from_iter(config.links.iter().map(|link| link.alias.clone()));
+    let settings = [
+        ("host name", std::slice::from_ref(&config.hostname)),
+        ("domain name", std::slice::from_ref(&config.options.domainname)),
+        ("extra host", &config.hosts),
+        ("alias", &aliases),
+        ("DNS server", &config.dns),
+        ("DNS search domain", &config.dns_search),
+        ("DNS option", &config.dns_options),
+    ];
+    for (setting, values) in settings {
+        if let Some(value) = values.iter().find(|value| value.contains(['\n', '\r'])) {
+            return Err(format!("invalid {setting} {value:?}: must not contain a line break"));
+        }
+    }
+    Ok(())
+}
+
 /// Returns the values of all lines in a `resolv.conf` that start with `word`.
 fn values_of<'a>(text: &'a str, word: &str) -> Vec<&'a str> {
     text.lines().filter_map(|line| line.trim().strip_prefix(word)?.strip_prefix([' ', '\t'])).map(str::trim).collect()

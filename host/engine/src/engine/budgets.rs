@@ -108,9 +108,11 @@ impl Budgets {
         self.await_headroom_below(0).await;
     }
 
-    /// Waits until the rest of the disk is only for running containers.
+    /// Waits until a build that starts now has to leave the rest of the disk to running containers.
     pub async fn await_scarcity(&self) {
-        while !reserve::Supply::of(&self.data_dir).into_iter().any(reserve::Supply::is_scarce) {
+        let supplies = || reserve::Supply::of(&self.data_dir).into_iter();
+        let floors = Vec::from_iter(supplies().map(reserve::Supply::floor_for_build));
+        while supplies().zip(&floors).all(|(supply, &floor)| supply.free >= floor) {
             tokio::time::sleep(FREE_SPACE_INTERVAL).await;
         }
     }

@@ -330,10 +330,10 @@ impl Containers {
         usage.map_err(disk_error(format!("reading the resource usage of container {}", container.id)))
     }
 
-    /// Returns the main counters of a running container, at a fraction of the cost of [`Self::usage`].
-    pub fn usage_totals(&self, name: &str) -> Result<crate::UsageTotals, EngineError> {
+    /// Gives access to the main counters of a running container, which cost a fraction of [`Self::usage`].
+    pub fn counters(&self, name: &str) -> Result<crate::Counters, EngineError> {
         let container = self.table.find(name)?;
-        Ok(self.runtimes.cgroup(&container).totals())
+        Ok(crate::Counters(self.runtimes.cgroup(&container)))
     }
 
     /// Parses `NAME[:ALIAS]` and finds the container.

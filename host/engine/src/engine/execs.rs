@@ -255,6 +255,14 @@ impl Execs {
         })
     }
 
+    /// Sends `SIGHUP` to the process of an exec, if it still runs.
+    pub fn hang_up(&self, id: &str) {
+        if let Ok(ExecState::Running { pid }) = self.get(id).map(|exec| exec.state()) {
+            // The process may just have exited.
+            let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::SIGHUP);
+        }
+    }
+
     /// Changes the terminal size of an exec.
     pub async fn resize(&self, id: &str, rows: u16, columns: u16) -> Result<(), EngineError> {
         let exec = self.get(id)?;

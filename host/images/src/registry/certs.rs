@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 
+use arc_swap::ArcSwap;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
@@ -16,8 +17,10 @@ use skep_errors::with_causes;
 
 const DIRS: [&str; 2] = ["/etc/skep/certs.d", "/etc/docker/certs.d"];
 
-/// The host's CA certificates. They are read only once, because there are hundreds of files.
-static HOST_ROOTS: LazyLock<RootCertStore> = LazyLock::new(|| {
+/// The host's CA certificates. They are only read again for an unknown issuer, because there are hundreds of files.
+static HOST_ROOTS: LazyLock<ArcSwap<RootCertStore>> = LazyLock::new(|| ArcSwap::from_pointee(read_host_roots()));
+
+fn read_host_roots() -> RootCertStore {
     let loaded = rustls_native_certs::load_native_certs();
     loaded.errors.iter().for_each(|error| {
         tracing::warn!(error = with_causes(&error), "cannot read some of the host's CA certificates")
@@ -25,7 +28,7 @@ static HOST_ROOTS: LazyLock<RootCertStore> = LazyLock::new(|| {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(loaded.certs);
     roots
-});
+}
 
 /// The certificates for connections to one registry.
 #[derive(Debug, Default, PartialEq)]
@@ -136,9 +139,18 @@ impl ServerCertVerifier for Verifier {
         if self.trusted.contains(end_entity) {
             self.check_validity_period(&parsed, now)?;
         } else {
-            let mut roots = HOST_ROOTS.clone();
-            roots.add_parsable_certificates(self.trusted.iter().cloned());
-            verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, self.algorithms.all)?;
+            let verify = || {
+                let mut roots = RootCertStore::clone(&HOST_ROOTS.load());
+                roots.add_parsable_certificates(self.trusted.iter().cloned());
+                verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, self.algorithms.all)
+            };
+            match verify() {
+                Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+                    HOST_ROOTS.store(Arc::new(read_host_roots()));
+                    verify()?;
+                }
+                result => result?,
+            }
         }
         verify_server_name(&parsed, server_name)?;
         Ok(ServerCertVerified::assertion())

@@ -229,3 +229,16 @@ async fn temporary_errors_are_retried_a_few_times() {
         assert_eq!(result.is_ok(), expected_requests > failures, "{status}");
     }
 }
+
+#[tokio::test]
+async fn upload_that_fails_halfway_starts_again() {
+    let uploads = Arc::new(AtomicU32::new(0));
+    let started = uploads.clone();
+    let registry = serve(move |request| match request.split(' ').next() {
+        Some("POST") => (format!("202\r\nLocation: /upload/{}", started.fetch_add(1, Ordering::Relaxed)), Vec::new()),
+        Some("PUT") if request.contains("/upload/0") => ("502".into(), Vec::new()),
+        _ => ("200".into(), Vec::new()),
+    });
+    client(registry, Credentials::Anonymous).await.upload_bytes(&Digest::of(b""), b"").await.unwrap();
+    assert_eq!(uploads.load(Ordering::Relaxed), 2);
+}

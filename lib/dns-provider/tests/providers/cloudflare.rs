@@ -45,6 +45,9 @@ async fn handle(
 ) -> Response {
     match headers["authorization"].to_str().unwrap() {
         "Bearer good" => {}
+        "Bearer reader" if method == Method::GET => {}
+        "Bearer reader" => return failure(StatusCode::FORBIDDEN, 10000, "Authentication error"),
+        "Bearer foreign" => return page(&[json!({"id": "z4", "name": "bücher.example", "status": "active"})], &query),
         "Bearer busy" => return failure(StatusCode::TOO_MANY_REQUESTS, 971, "Please wait"),
         "Bearer flood" => return failure(StatusCode::OK, 0, &"x".repeat(2 << 20)),
         other => return failure(StatusCode::FORBIDDEN, 9109, &format!("Invalid access token {other}")),
@@ -126,4 +129,20 @@ async fn errors_say_what_to_fix_without_the_token() {
     assert!(!format!("{provider:?}").contains("hunter2"));
     assert_matches!(start("busy").await.0.check().await, Err(Error::RateLimited { .. }));
     assert_fails(start("flood").await.0.check().await, "too large");
+}
+
+#[tokio::test]
+async fn token_that_can_only_read_fails_the_check_for_changes() {
+    let (provider, account) = start("good").await;
+    provider.check_write(&example_zone(&provider).await).await.unwrap();
+    assert!(account.lock().unwrap().records.is_empty());
+
+    let (provider, _) = start("reader").await;
+    assert_matches!(provider.check_write(&example_zone(&provider).await).await, Err(Error::Denied(_)));
+}
+
+#[tokio::test]
+async fn zone_with_an_international_name_is_found() {
+    let (provider, _) = start("foreign").await;
+    assert_eq!(provider.zone_of("shop.xn--bcher-kva.example").await.unwrap().unwrap().name, "xn--bcher-kva.example");
 }

@@ -91,13 +91,24 @@ fn apply(logins: &mut Vec<RegistryLogin>, command: LoginCommand) -> Result<(), C
     Ok(())
 }
 
-/// Returns a problem for each password that cannot be renewed. Viewers see problems, so these lack the command's output.
+/// Returns a problem for each password that is refused, or cannot be renewed. Viewers see problems, so these lack the
+/// command's output.
 pub(crate) fn problems(tables: &Tables) -> impl Iterator<Item = Problem> {
     all(tables).filter(|(_, login)| login.error.is_some()).map(|(application, login)| {
         let subject = application.map_or(ProblemSubject::Cluster, |owner| ProblemSubject::Application(owner.id));
-        let title = format!("cannot renew the password for registry {}", login.registry);
-        Problem::new("the command that prints the password has failed")
-            .about(subject, ProblemKind::RegistryLogin(login.registry.clone()), title)
-            .with_remedy(Remedy::run("Before the password expires, see its command's error", "skep registry ls"))
+        let registry = &login.registry;
+        let kind = ProblemKind::RegistryLogin(registry.clone());
+        if !login.command.is_empty() {
+            return Problem::new("the command that prints the password has failed")
+                .about(subject, kind, format!("cannot renew the password for registry {registry}"))
+                .with_remedy(Remedy::run("Before the password expires, see its command's error", "skep registry ls"));
+        }
+        let command = match application.map(|application| &application.name) {
+            Some(name) => format!("skep registry login -p {name} -u USER {registry}"),
+            None => format!("skep registry login -u USER {registry}"),
+        };
+        Problem::new("nodes cannot pull its private images, and the check for newer ones fails")
+            .about(subject, kind, format!("registry {registry} refuses the stored password"))
+            .with_remedy(Remedy::run("Store a new password", command))
     })
 }

@@ -1,10 +1,10 @@
-//! Manages users and temporary join tokens.
+//! Manages users, their sessions, and temporary join tokens.
 
 use std::collections::BTreeSet;
 
 use skep_model::cluster::TemporaryToken;
 use skep_model::name::check_object_name;
-use skep_model::user::{Role, TokenDigest, UserSpec};
+use skep_model::user::{Role, SessionId, TokenDigest, UserSpec};
 use skep_model::{Cluster, Extensible, Meta, Object, ObjectKey, Timestamp, User, UserId};
 use skep_tables::{Tables, Transaction};
 
@@ -21,6 +21,7 @@ pub enum AccessCommand {
     AddUser { spec: UserSpec, token: TokenDigest },
     RemoveUser { id: UserId },
     AddJoinToken { token: TemporaryToken },
+    EndSession { session: SessionId },
 }
 
 /// Carries out a command. `id` becomes the ID of a new user.
@@ -56,6 +57,11 @@ pub(crate) fn execute(draft: &mut Draft<'_>, id: u128, command: AccessCommand) -
                 return Err(too_many("join tokens"));
             }
             cluster.temporary_tokens.push(token);
+            draft.put(cluster)?;
+        }
+        AccessCommand::EndSession { session } => {
+            let mut cluster = Cluster::clone(tables.cluster().ok_or_else(ControlError::no_leader)?);
+            cluster.ended_sessions.add(session, now);
             draft.put(cluster)?;
         }
     }

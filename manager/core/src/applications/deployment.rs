@@ -385,11 +385,13 @@ pub(super) fn start_release(
     let number = earlier.last().map_or(1, |newest| newest.number + 1);
     services.retain(|name| spec.service(name).is_some());
     let target = reason.rollback_target();
+    let fallback = fallback(before, application, draft.now());
+    let failing_before = fallback.iter().flat_map(|fallback| fallback.failing.clone()).collect();
     let rollout = Rollout {
         started_at: draft.now(),
         timeout: options.timeout.unwrap_or(TIMEOUT_DEFAULT),
         services,
-        fallback: fallback(before, application, draft.now()).filter(|_| !options.no_rollback),
+        fallback: fallback.filter(|_| !options.no_rollback),
         undoes: None,
         has_deadline: options.timeout.is_some(),
         deferred: None,
@@ -406,6 +408,7 @@ pub(super) fn start_release(
         original_meta: None,
         risks,
         warnings: options.warnings.clone(),
+        failing_before,
     })?;
     let needed = rollout.fallback.as_ref().map(|fallback| fallback.release);
     // The deployment may have changed the application's trust and grants.

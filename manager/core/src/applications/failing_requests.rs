@@ -42,7 +42,7 @@ pub struct RequestSample {
     pub served: Requests,
     /// The requests that got status 5xx, or no answer in time.
     pub failed: Requests,
-    /// Whether a plain `GET` has failed, which has neither a query nor a body to provoke an error.
+    /// Whether a plain `GET` has failed, which has no query, body, cookie or password to provoke an error.
     pub has_plain_failure: bool,
     /// The part of `served` that are plain requests for the start page of a route.
     pub start_page_served: u64,
@@ -203,8 +203,7 @@ fn rise(before: RequestSample, latest_first: &[RequestSample]) -> Option<Request
     let has_lost_start_page =
         before.start_page_served > 0 && recent.start_page_failed > 0 && recent.start_page_served == 0;
     let are_others_content = recent.served.count > 0 && recent.served.only_client != client && !has_lost_start_page;
-    let is_only_user = before.served.only_client == client;
-    let is_provoked = client.is_some() && (are_others_content || !recent.has_plain_failure && !is_only_user);
+    let is_provoked = client.is_some() && (are_others_content || !recent.has_plain_failure);
     let usual = before.failed_percent();
     let threshold = RISE_MIN + (2 * usual).min(u64::midpoint(usual, 100));
     (!is_provoked && recent.failed_percent() >= threshold).then_some(recent)

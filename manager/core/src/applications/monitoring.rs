@@ -30,7 +30,7 @@ pub(super) fn find_fault(
     now: Timestamp,
 ) -> Option<(Fault, BTreeMap<String, bool>)> {
     // The earlier release would fail in the same way.
-    if has_sick_node(tables, application) {
+    if window.is_suspended {
         return None;
     }
 
@@ -52,7 +52,7 @@ pub(super) fn find_fault(
 
 /// Returns whether a node that runs a task in or around an application, or its proxy, has a condition that makes
 /// programs or requests fail.
-fn has_sick_node(tables: &Tables, application: &Application) -> bool {
+pub(super) fn has_sick_node(tables: &Tables, application: &Application) -> bool {
     let conditions = |node| tables.nodes.get(node).into_iter().flat_map(|node| node.description.conditions.keys());
     let harms_tasks = |kind: &ConditionKind| match kind {
         ConditionKind::DiskHangs
@@ -93,7 +93,7 @@ pub(super) fn fallback_of(tables: &Tables, application: &Application, rollout: &
     Some(fallback)
 }
 
-/// Returns the names of the services in and around an application that have failed or keep crashing.
+/// Returns the names of the services in and around an application that have failed, keep crashing, or fail most requests.
 pub(super) fn failing_services(tables: &Tables, application: &Application, now: Timestamp) -> BTreeSet<String> {
     let has_failed = |service: &Arc<Service>| {
         !service.spec.mode.is_job()
@@ -104,8 +104,9 @@ pub(super) fn failing_services(tables: &Tables, application: &Application, now: 
         let crashes = crashes_of(tables, service, now.minus(MONITORING_PERIOD), now);
         crashes.is_some_and(|found| found.fails_release && now.since(found.last_at) < LONG_RUN)
     };
-    let failing =
-        reachable_services(tables, application.owner()).filter(|service| is_crashing(service) || has_failed(service));
+    let fails_requests = |service: &Arc<Service>| service.failing_routes.values().any(|errors| errors.percent >= 50);
+    let failing = reachable_services(tables, application.owner())
+        .filter(|service| is_crashing(service) || has_failed(service) || fails_requests(service));
     failing.map(|service| service.spec.name.clone()).collect()
 }
 

@@ -58,8 +58,7 @@ pub(crate) fn roll_back(
         if let ReleaseReason::SecretRotation(secret) = &later.reason
             && !secret_ids(&spec).is_subset(&secret_ids(&running))
         {
-            let sentence = format!("Secret {secret} would get the value from before its rotation.");
-            risks.push(Risk::new(RiskKind::WeakerProtection, secret, sentence));
+            risks.push(risks::of_earlier_secret(secret));
         }
     }
     risks::accept(&mut risks, &options.accepted);
@@ -227,6 +226,9 @@ impl FailedRelease<'_> {
         self.failing.keys().try_for_each(|name| self.require_working_fallback(name))?;
 
         let running = services::running_spec(draft.tables(), application);
+        if let Some(name) = self.repaired_service(draft.tables(), &running) {
+            self.require_working_fallback(name)?;
+        }
         let watched = return_to(draft, application, &fallback.spec)?;
         let next = services::snapshot(draft.tables(), application, &[&fallback.spec]);
 
@@ -275,6 +277,17 @@ impl FailedRelease<'_> {
             ..stored.clone()
         })?;
         Ok(notes)
+    }
+
+    /// Returns a service that was failing before the release, and whose new version runs. A user's cancellation spares none.
+    fn repaired_service(&self, tables: &Tables, running: &ApplicationSpec) -> Option<&String> {
+        let template = |spec: &ApplicationSpec, name| spec.service(name).map(|found| found.spec.task_template.clone());
+        self.fallback.failing.iter().filter(|_| !self.failing.is_empty()).find(|name| {
+            let Some(service) = tables.service_of(self.application.owner(), name) else { return false };
+            let mut tasks = tables.tasks_of_service(service.id);
+            template(running, name) != template(&self.fallback.spec, name)
+                && tasks.any(|task| task.is_up() && task.spec == service.spec.task_template)
+        })
     }
 
     /// Creates a release in which the failing services have their earlier code. Returns their names.

@@ -20,7 +20,7 @@ use crate::outcome::ControlError;
 use crate::plan::alert_events;
 use crate::plan::draft::Draft;
 use crate::plan::wakeup::NextWakeup;
-use crate::queries::releases::{release, services_of};
+use crate::queries::releases::{release, releases, services_of};
 use crate::services::listening::{ClosedPort, Novelty, PortNeed, START_TIME, closed_route_port};
 use crate::services::orchestrator::readiness::{self, Readiness, ServiceProgress};
 use crate::services::orchestrator::verdict::{Fault, Verdict, verdict};
@@ -417,6 +417,7 @@ fn fail(
     let FailedRelease { application, number, .. } = *failed;
     draft.put(application.clone())?;
     failed.respond(draft, &mut failure);
+    let failure = with_way_back(draft.tables(), application, number, failure);
 
     window.services.retain(|name| !failed.failing.contains_key(name));
     window.failing_requests = None;
@@ -451,6 +452,7 @@ fn record_result(
     failure: Option<ReleaseFailure>,
 ) -> Result<(), ControlError> {
     let Some(found) = release(draft.tables(), application, number) else { return Ok(()) };
+    let failure = failure.map(|failure| with_way_back(draft.tables(), application, number, failure));
     let state = match (&found.state, failure) {
         (ReleaseState::Failed(first), Some(second)) if second.fallback.is_some() => {
             let notes = [format!("Before that, {}.", first.cause)].into_iter().chain(second.notes).collect();
@@ -464,6 +466,18 @@ fn record_result(
         (_, None) => ReleaseState::Succeeded,
     };
     draft.put(Release { state, ..Release::clone(found) })
+}
+
+/// Adds the last successful release before release `number` to its failure, unless the service was failing there, too.
+fn with_way_back(tables: &Tables, application: &Application, number: u64, failure: ReleaseFailure) -> ReleaseFailure {
+    let all = releases(tables, application);
+    let good = all.iter().rposition(|earlier| earlier.number < number && earlier.state == ReleaseState::Succeeded);
+    let has_worked = |&index: &usize| match (&failure.service, all.get(index + 1)) {
+        (Some(name), Some(successor)) => !successor.failing_before.contains(name),
+        _ => true,
+    };
+    let last_working = good.filter(has_worked).filter(|_| failure.rollback != AutomaticRollback::Whole);
+    ReleaseFailure { last_working: last_working.map(|index| all[index].number), ..failure }
 }
 
 /// Begins the monitoring window of the current release, whose rollout has just succeeded.
@@ -492,7 +506,14 @@ fn window_of(
     now: Timestamp,
 ) -> MonitoringWindow {
     let services = rollout.services.clone();
-    MonitoringWindow { release: application.current, started_at: now, services, fallback, failing_requests: None }
+    MonitoringWindow {
+        release: application.current,
+        started_at: now,
+        services,
+        fallback,
+        failing_requests: None,
+        is_suspended: false,
+    }
 }
 
 fn add_monitoring_window(application: &mut Application, window: MonitoringWindow) {
@@ -511,6 +532,20 @@ fn check_monitoring_windows(
 ) -> Result<(), ControlError> {
     let now = draft.now();
     let mut checked = application.clone();
+
+    // The failures during a node's condition must not count after it either, so the window then begins again.
+    let is_sick = !checked.monitoring_windows.is_empty() && monitoring::has_sick_node(draft.tables(), application);
+    if checked.monitoring_windows.iter().any(|window| window.is_suspended != is_sick) {
+        for window in &mut checked.monitoring_windows {
+            if window.is_suspended && !is_sick {
+                window.started_at = now;
+                window.failing_requests = None;
+            }
+            window.is_suspended = is_sick;
+        }
+        return draft.put(checked);
+    }
+
     for (index, monitored) in application.monitoring_windows.iter().enumerate().rev() {
         let tables = draft.tables();
         let number = monitored.release;

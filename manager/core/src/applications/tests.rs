@@ -1,5 +1,6 @@
 //! Deploys applications in a cluster with simulated workers. The tests control the time.
 
+mod causes;
 mod containers;
 mod host_names;
 mod internal_networks;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use skep_model::application::ApplicationSpec;
 use skep_model::owner::Author;
 use skep_model::route::Route;
-use skep_model::{Config, ConfigId, ConfigSpec, Object, Owner, Secret, SecretId, SecretSpec, ServiceSpec};
+use skep_model::{Config, ConfigId, ConfigSpec, Object, Owner, Secret, SecretId, SecretSpec};
 use skep_tables::{Table, Tables};
 
 use crate::access::ownership::{check_no_collision, set_label};
@@ -174,12 +174,7 @@ pub(super) fn delete_unused(draft: &mut Draft<'_>, owner: Owner, deleted: &Appli
 }
 
 fn secrets_of(spec: &ApplicationSpec) -> impl Iterator<Item = SecretId> {
-    spec.services.iter().flat_map(|service| secrets_of_service(&service.spec))
-}
-
-pub(super) fn secrets_of_service(spec: &ServiceSpec) -> impl Iterator<Item = SecretId> {
-    let of_tasks = spec.task_template.container.secrets.iter().map(|reference| reference.secret_id);
-    of_tasks.chain(spec.route_secrets().filter_map(|secret| secret.id))
+    spec.services.iter().flat_map(|service| service.spec.secret_ids())
 }
 
 fn configs_of(spec: &ApplicationSpec) -> impl Iterator<Item = ConfigId> {

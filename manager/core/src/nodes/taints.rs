@@ -65,6 +65,7 @@ pub fn plan(tables: &Tables, now: Timestamp) -> Transaction {
         if taints.is_out_of_service && status.state == NodeState::Ready {
             let message = fault(tables, node, now).map(|(_, condition)| condition.cause.clone()).unwrap_or_default();
             status = NodeStatus { state: NodeState::Down, message, since: now, keeps_tasks_until: now, ..status };
+            status.last_down_at = Some(now);
         } else if node.taints.is_out_of_service && !taints.is_out_of_service {
             // The node stays down until its next session, like any other. Nothing may fail over in that short time.
             status = NodeStatus { since: now, keeps_tasks_until: now.plus(RETURN_TIME), ..status };

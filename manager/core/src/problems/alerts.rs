@@ -50,6 +50,7 @@ pub(crate) fn execute(
                 open: BTreeMap::new(),
                 error: None,
                 events: Vec::new(),
+                refused_recipients: Vec::new(),
             });
         }
         AlertCommand::Remove { id } => {

@@ -79,6 +79,30 @@ pub(super) fn unhealthy(tables: &Tables, service: &Service, tasks: &[&Task]) -> 
     Some(Problem { evidence, task: task.id.to_string(), ..Problem::new("its health check fails").with_remedy(remedy) })
 }
 
+/// Explains that the kernel has killed processes in a task whose main process goes on.
+pub(super) fn killed_processes(tables: &Tables, tasks: &[&Task]) -> Option<Problem> {
+    let (task, node, count) = tasks.iter().filter(|task| task.is_runnable()).find_map(|task| {
+        let node = tables.nodes.get(task.node_id?)?;
+        Some((task, node.display_name(), node.description.oom_kills.get(&task.id)?))
+    })?;
+    let limit = task.spec.resources.limits.as_ref().map(|limits| limits.memory_bytes).filter(|limit| !limit.is_zero());
+    let (fact, remedy) = match limit {
+        Some(limit) => (
+            format!("its memory limit is {limit}"),
+            "Raise deploy.resources.limits.memory, or make the program use less",
+        ),
+        None => (
+            "it has no memory limit".to_owned(),
+            "Set deploy.resources.limits.memory for the services of that node, or add memory",
+        ),
+    };
+    let cause = format!(
+        "the kernel has killed {count} of the processes of {} on node {node} for lack of memory. Its main process goes on",
+        task.slot_name()
+    );
+    Some(Problem { evidence: vec![fact], ..Problem::new(cause).with_remedy(Remedy::say(remedy)) })
+}
+
 /// Explains why a running task has no network, if one has none.
 pub(super) fn lost_network(service: &Service, tasks: &[&Task]) -> Option<Problem> {
     let task = tasks.iter().find(|task| task.is_runnable() && task.status.has_lost_network)?;

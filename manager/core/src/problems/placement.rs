@@ -75,8 +75,8 @@ fn unsatisfied(nodes: &[&Node], rules: &[(&str, Constraint)]) -> Problem {
     let label = rules.iter().find_map(|(text, _)| text.trim().strip_prefix("node.labels.")?.split_once("=="));
     let remedy = match label {
         Some((key, value)) => {
-            let (key, value) = (key.trim(), value.trim());
-            Remedy::run("Label a node", format!("skep node update --label-add {key}={value} NODE"))
+            let label = skep_model::shell_word(&format!("{}={}", key.trim(), value.trim()));
+            Remedy::run("Label a node", format!("skep node update --label-add {label} NODE"))
                 .or(Remedy::say("Change the constraint"))
         }
         None => Remedy::say("Change the constraint, or add a node that satisfies it"),

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use skep_model::application::{AutomaticRollback, ReleaseFailure, ReleaseState};
-use skep_model::problem::{Problem, ProblemKey, ProblemKind, ProblemSubject};
-use skep_model::{Application, Timestamp};
+use skep_model::problem::{Problem, ProblemKey, ProblemKind, ProblemSubject, WayBack};
+use skep_model::{Application, Service, Timestamp};
 use skep_tables::Tables;
 
-use crate::queries::releases::{releases, services_of};
+use crate::queries::releases::{release, releases, services_of};
 
 /// How long a failed release counts as a problem, unless another release follows.
 const VISIBLE_PERIOD: Duration = Duration::from_secs(24 * 3600);
@@ -35,10 +35,42 @@ pub(crate) fn of_failure(application: &Application, number: u64, failure: &Relea
         cause: failure.cause.clone(),
         evidence,
         remedy: failure.advice(name),
+        way_back: failure.way_back(name),
         services: reason.services,
         task: failure.task.map(|task| task.to_string()).unwrap_or_default(),
         ..Problem::default()
     }
+}
+
+/// Adds a rollback to the remedy of a service's problem, if the current release has failed because of that service, and
+/// if the service worked in an earlier one.
+pub(super) fn offer_way_back(tables: &Tables, problem: &mut Problem) {
+    let Some((number, way_back)) = way_back(tables, problem) else { return };
+    problem
+        .evidence
+        .push(format!("its tasks are those of release {number}, and it worked in release {}", way_back.release));
+    problem.remedy = way_back.remedy().or(std::mem::take(&mut problem.remedy));
+    problem.way_back = Some(way_back);
+}
+
+/// Also returns the number of the failed release.
+fn way_back(tables: &Tables, problem: &Problem) -> Option<(u64, WayBack)> {
+    let ProblemSubject::Service(id) = problem.key.subject else { return None };
+    let has_faulty_node = !problem.node.is_empty();
+    let (application, failure) = failure_in_release(tables, tables.services.get(id)?).filter(|_| !has_faulty_node)?;
+    Some((application.current, failure.way_back(&application.name)?))
+}
+
+/// Returns the failure of the current release, if `service` has caused it, and has not changed since.
+pub(super) fn failure_in_release<'a>(
+    tables: &'a Tables,
+    service: &Service,
+) -> Option<(&'a Application, &'a ReleaseFailure)> {
+    let application = tables.application(service.owner)?;
+    let current = release(tables, application, application.current)?;
+    let ReleaseState::Failed(failure) = &current.state else { return None };
+    let is_culprit = failure.service.as_ref() == Some(&service.spec.name);
+    (is_culprit && service.meta.spec_version <= current.meta.version).then_some((application, failure))
 }
 
 /// Returns the failed releases that have left more behind than the error of `skep up`.

@@ -13,7 +13,8 @@ use skep_model::remedy::Remedy;
 use skep_model::service::UpdateState;
 use skep_model::task::{FailureKind, Slot};
 use skep_model::{
-    Availability, ManagedVolumeId, Node, NodeId, NodeState, Service, ServiceMode, Task, TaskState, Timestamp,
+    Availability, ManagedVolumeId, Node, NodeId, NodeState, Service, ServiceMode, ServiceSpec, Task, TaskState,
+    Timestamp,
 };
 use skep_tables::Tables;
 
@@ -147,6 +148,8 @@ pub(super) fn find(tables: &Tables, service: &Service, refusals: &Refusals, now:
         add(ProblemKind::Tasks, format!("service {name} has a paused task"), reason);
     } else if let Some(reason) = without_ready_task(tables, service, &tasks) {
         add(ProblemKind::Tasks, format!("service {name} has no task that is ready"), reason);
+    } else if let Some(reason) = failures::killed_processes(tables, &tasks) {
+        add(ProblemKind::Tasks, format!("service {name} runs out of memory"), reason);
     } else if update.is_some_and(|update| update.state.is_in_progress()) {
         let mut pending = tasks.iter().filter(|task| is_pending(task) && !task.status.error.is_empty());
         let plain = || pending.next().map(|task| Problem::new(&task.status.error));
@@ -158,8 +161,12 @@ pub(super) fn find(tables: &Tables, service: &Service, refusals: &Refusals, now:
     }
     if let Some(update) = update.filter(|update| update.state.is_paused()) {
         let mut reason = failures::of_latest(tables, service, &tasks).unwrap_or_else(|| Problem::new(&update.message));
-        // After a rollback, whether of the service or of its release, the earlier version is the broken one.
-        if update.state == UpdateState::Paused && failures::fallback(tables, service).is_none() {
+        // After a rollback, the earlier version is the broken one. A release has its own way back.
+        if update.state == UpdateState::Paused
+            && failures::fallback(tables, service).is_none()
+            && super::releases::failure_in_release(tables, service).is_none()
+            && !has_failed_before_update(service, &tasks)
+        {
             reason.remedy =
                 reason.remedy.or(Remedy::run("Return to the earlier version", format!("skep service rollback {name}")));
         }
@@ -174,6 +181,37 @@ pub(super) fn find(tables: &Tables, service: &Service, refusals: &Refusals, now:
         add(ProblemKind::Ports, format!("service {name} cannot be reached"), reason);
     }
     problems
+}
+
+/// Returns whether the last task of an earlier version of the service has failed.
+fn has_failed_before_update(service: &Service, tasks: &[&Task]) -> bool {
+    let earlier = tasks.iter().filter(|task| task.spec != service.spec.task_template);
+    earlier.max_by_key(|task| task.meta.created_at).is_some_and(|task| failures::has_failed(task))
+}
+
+/// Returns a warning for an exclusive service in a cluster of one node.
+#[must_use]
+pub fn exclusive_warning(tables: &Tables, spec: &ServiceSpec) -> Option<String> {
+    (spec.task_template.exclusive && tables.nodes.len() == 1).then(|| {
+        format!(
+            "service {} is exclusive, so it stops whenever the daemon is away for more than a few seconds. With one node, \
+             it cannot run twice anyway: remove x-exclusive until you add nodes",
+            spec.name
+        )
+    })
+}
+
+/// Returns a note if a user has turned a service off that has routes or published ports.
+#[must_use]
+pub fn idle_note(service: &Service) -> Option<String> {
+    let state = match service.spec.mode {
+        _ if service.stopped => "is stopped",
+        ServiceMode::Replicated { replicas: 0 } => "has 0 replicas",
+        _ => return None,
+    };
+    let route = service.spec.routes.iter().find(|route| route.redirect.is_empty()).map(|route| route.address());
+    let address = route.or_else(|| Some(format!("port {}", service.endpoint.ports.first()?.label())))?;
+    Some(format!("service {} {state}, so no task answers {address}", service.spec.name))
 }
 
 /// Returns the reason if tasks run, but all of them fail their readiness check.

@@ -3,7 +3,6 @@
 //! The counts stay on the nodes. The store only has the decision, in [`Service::failing_routes`].
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
@@ -14,7 +13,6 @@ use skep_model::{Service, Timestamp};
 use skep_tables::{Tables, Transaction};
 
 use crate::outcome::Outcome;
-use crate::queries::releases;
 use crate::routes;
 
 /// The share of errors, in percent, that is a problem: three times the usual one, within these bounds.
@@ -27,8 +25,6 @@ const ERRORS_PER_FIVE_MINUTES_MIN: u64 = 5;
 const QUIET_THRESHOLD_MIN: u64 = 20;
 /// The change of the share that is stored. Each change is an entry in Raft's log.
 const PERCENT_STEP: u8 = 10;
-/// A release at most this long before the errors is their likely cause.
-const RELEASE_WINDOW: Duration = Duration::from_secs(600);
 
 /// The responses of a route in some period.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
@@ -118,33 +114,17 @@ pub(crate) fn problems(tables: &Tables) -> Vec<Problem> {
         let Some(errors) = service.failing_routes.get(&address) else { continue };
         let name = &service.spec.name;
         let host = &route.host;
-        let mut problem = Problem {
+        let problem = Problem {
             evidence: vec![format!("in the hour before, it was {} %", errors.usual_percent)],
             services: vec![name.clone()],
             remedy: Remedy::run("Read the logs", format!("skep logs --since 10m {name}"))
                 .then(format!("skep route logs --since 10m {host}")),
             ..Problem::new(format!("{} % of the requests to {address} fail", errors.percent))
         };
-        if let Some((application, number)) = suspected_release(tables, service, errors.since) {
-            problem.cause += &format!(" since release {number} of {application}");
-            problem.remedy =
-                Remedy::run("Undo the release", format!("skep rollback -p {application}")).or(problem.remedy);
-        }
         let title = format!("requests to {address} fail");
         problems.push(problem.about(ProblemSubject::Service(service.id), ProblemKind::RouteErrors(address), title));
     }
     problems
-}
-
-/// Returns the name of the service's application and its current release, if that came just before `time`.
-fn suspected_release<'a>(tables: &'a Tables, service: &Service, time: Timestamp) -> Option<(&'a str, u64)> {
-    let application = tables.applications.by_name(tables.application_name(service.owner)?)?;
-    let release = releases::release(tables, application, application.current)?;
-    let created = release.meta.created_at;
-    // The first release has nothing to return to, and the rollback of a rollback is the release that was given up.
-    let can_return = release.number > 1 && release.reason.rollback_target().is_none();
-    (can_return && created <= time && time.since(created) <= RELEASE_WINDOW)
-        .then_some((&*application.name, release.number))
 }
 
 #[cfg(test)]

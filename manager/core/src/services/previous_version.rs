@@ -1,6 +1,8 @@
 //! Chooses the spec to which `service rollback` and the failure action `rollback` return (ADR 98).
 
-use skep_model::{Service, ServiceSpec};
+use std::sync::Arc;
+
+use skep_model::{Secret, Service, ServiceSpec};
 use skep_tables::Tables;
 
 use super::references::check_rollback;
@@ -39,4 +41,25 @@ pub(crate) fn check(tables: &Tables, service: &Service, restored: &ServiceSpec) 
     Err(ControlError::invalid(format!(
         "the previous version has a risk. {sentences} Use 'skep rollback -p {application}', which asks about it"
     )))
+}
+
+/// Fails if a user's rollback would give a service an earlier version of one of its secrets.
+pub(crate) fn check_secrets(tables: &Tables, service: &Service, restored: &ServiceSpec) -> Result<(), ControlError> {
+    let secrets = |spec: &ServiceSpec| Vec::from_iter(spec.secret_ids().filter_map(|id| tables.secrets.get(id)));
+    let current = secrets(&service.spec);
+    for old in secrets(restored).into_iter().filter(|old| current.iter().all(|new| new.id != old.id)) {
+        let is_successor = |new: &&Arc<Secret>| {
+            (new.owner, &new.series) == (old.owner, &old.series) && new.meta.created_at >= old.meta.created_at
+        };
+        if !current.iter().any(is_successor) {
+            continue;
+        }
+        let way = match tables.application(service.owner).filter(|application| application.current > 0) {
+            Some(application) => format!("Use 'skep rollback -p {}', which asks about it", application.name),
+            None => format!("To use that value anyway, give the service the secret {}", old.spec.name),
+        };
+        let risk = risks::of_earlier_secret(&old.series).description;
+        return Err(ControlError::invalid(format!("the previous version has a risk. {risk} {way}")));
+    }
+    Ok(())
 }

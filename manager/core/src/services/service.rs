@@ -205,6 +205,7 @@ pub(crate) fn update(
                 )));
             };
             previous_version::check(tables, before, &restored)?;
+            previous_version::check_secrets(tables, before, &restored)?;
             service.awaits_dependencies = false;
             roll_back(&mut service, restored, tx.at, "manually requested rollback");
         }

@@ -1,9 +1,9 @@
 //! Reads and changes records at a real provider, and asks the host's resolver.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use skep_dns_provider::{Config, Error, Provider, RecordType, Zone};
@@ -17,12 +17,13 @@ use super::Dns;
 const CHECKED_HOSTS_MAX: usize = 5;
 /// The first label of the CNAME target in `keep_parents`. The target has no records, so the wildcard matches it.
 const WILDCARD_PROBE: &str = "skep-wildcard";
+const WRITE_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest wait for a challenge to reach the zone's servers. The order then gets another turn.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Checks the credential for a DNS provider without changing anything. Returns the zones that the provider lists, and
-/// the zones of `hosts`.
+/// Checks that the credential for a DNS provider may change the zones of `hosts`, or without any, one of its zones. Returns
+/// the zones that the provider lists, and those of `hosts`.
 ///
 /// # Errors
 ///
@@ -30,12 +31,28 @@ const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(30);
 pub async fn check(provider: &DnsProvider, hosts: &[&str]) -> Result<BTreeSet<String>, String> {
     let checked = async {
         let provider = Provider::new(config(provider))?;
-        let mut zones = BTreeSet::from_iter(provider.check().await?);
+        let mut names = BTreeSet::from_iter(provider.check().await?);
+
         // Some servers only verify a key for the names of their own zones.
+        let mut used = BTreeSet::new();
         for host in hosts.iter().take(CHECKED_HOSTS_MAX) {
-            zones.extend(provider.zone_of(host).await?.map(|zone| zone.name));
+            if let Some(zone) = provider.zone_of(host).await?.filter(|zone| !used.contains(&zone.name)) {
+                provider.check_write(&zone).await?;
+                used.insert(zone.name);
+            }
         }
-        Ok::<_, Error>(zones)
+
+        // A token can see more zones than it may change.
+        let mut result = Ok(());
+        for name in names.iter().take(CHECKED_HOSTS_MAX).filter(|_| used.is_empty()) {
+            let Some(zone) = provider.zone_of(name).await? else { continue };
+            result = provider.check_write(&zone).await;
+            if result.is_ok() {
+                break;
+            }
+        }
+        names.append(&mut used);
+        result.map(|()| names)
     };
     checked.await.map_err(|error| with_causes(&error))
 }
@@ -58,6 +75,8 @@ pub(crate) struct DnsClient {
     open: Mutex<Option<(DnsProvider, Arc<Provider>)>>,
     /// Held while a challenge is added or removed. `example.com` and `*.example.com` have theirs under the same name.
     challenges: tokio::sync::Mutex<()>,
+    /// The time at which a provider has last accepted a change, by the name of the zone.
+    written_at: tokio::sync::Mutex<BTreeMap<String, Instant>>,
 }
 
 impl Dns for DnsClient {
@@ -148,9 +167,26 @@ impl DnsClient {
         for (kind, found, wanted) in sets {
             if found != wanted || (is_new || has_new_ttl) && !wanted.is_empty() {
                 zone.set(host, kind, wanted).await?;
+                self.written_at.lock().await.insert(zone.zone.name.clone(), Instant::now());
             }
         }
+        self.check_write(&zone).await?;
         Ok(DnsReply { control: DnsControl::Managed, addresses: wanted.clone() })
+    }
+
+    /// Tests a credential that has changed nothing for a day. Its next change may be the one after the loss of a node.
+    async fn check_write(&self, zone: &OpenZone<'_>) -> Result<(), Error> {
+        let is_due = |time: &Instant| time.elapsed() >= WRITE_CHECK_INTERVAL;
+        if self.written_at.lock().await.get(&zone.zone.name).is_some_and(|time| !is_due(time)) {
+            return Ok(());
+        }
+        // All names of the zone use the same record for this.
+        let _only_writer = self.challenges.lock().await;
+        if self.written_at.lock().await.get(&zone.zone.name).is_none_or(is_due) {
+            zone.provider.check_write(&zone.zone).await?;
+            self.written_at.lock().await.insert(zone.zone.name.clone(), Instant::now());
+        }
+        Ok(())
     }
 
     async fn delete(&self, connection: &DnsConnection, host: &str, own: &BTreeSet<IpAddr>) -> Result<(), Error> {

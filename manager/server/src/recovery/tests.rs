@@ -144,6 +144,7 @@ fn release_keeps_its_dates_through_two_recoveries() {
         state: ReleaseState::Succeeded,
         risks: Vec::new(),
         warnings: [].into(),
+        failing_before: [].into(),
         original_meta: None,
     };
     for now in [at(1000), at(2000)] {

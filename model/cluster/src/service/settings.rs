@@ -16,6 +16,12 @@ use crate::{ClusterVersion, ServiceMode, ServiceSpec, Timestamp};
 const ROUTES_MAX: usize = 1000;
 
 impl ServiceSpec {
+    /// Returns the secrets of the service's tasks and routes.
+    pub fn secret_ids(&self) -> impl Iterator<Item = crate::SecretId> {
+        let of_tasks = self.task_template.container.secrets.iter().map(|reference| reference.secret_id);
+        of_tasks.chain(self.route_secrets().filter_map(|secret| secret.id))
+    }
+
     /// Returns the secrets that the service's routes need.
     pub fn route_secrets(&self) -> impl Iterator<Item = &RouteSecret> {
         self.routes.iter().flat_map(Route::secrets)

@@ -6,11 +6,12 @@ use skep_api_types::route::{RouteCertificateState, RouteStatus};
 use skep_model::Service;
 use skep_model::managed_volume::CopyState;
 use skep_model::problem::{ProblemKind, ProblemSubject};
-use skep_model::schedule::{RunState, Schedule};
+use skep_model::schedule::{JobRun, RunState, Schedule};
 use skep_model::units::ByteSize;
 use skep_raft_store::Tables;
 
 use super::parts::{BAD, BUSY, Badge, Charts, GOOD, IDLE, Problems, Time, WARN};
+use super::past::seconds;
 use crate::snapshot::Snapshot;
 
 #[derive(Template)]
@@ -87,6 +88,7 @@ pub(super) fn route_charts(tables: &Tables) -> Option<Charts> {
 pub(super) struct JobList<'a> {
     problems: Problems,
     jobs: Vec<(&'a Service, &'a Schedule)>,
+    tables: &'a Tables,
 }
 
 impl<'a> JobList<'a> {
@@ -98,10 +100,22 @@ impl<'a> JobList<'a> {
         let problems = skep_monitoring::problems::of_services(&snapshot.problems, |name| {
             jobs.iter().any(|job| job.0.spec.name == name)
         });
-        Self { problems: Problems::new(snapshot, problems), jobs }
+        Self { problems: Problems::new(snapshot, problems), jobs, tables: &snapshot.tables }
     }
 
-    const fn state(run: &skep_model::schedule::JobRun) -> Badge {
+    /// Returns the address of the log of a run. The log outlasts the run's tasks, so its time selects it, too.
+    fn output(&self, service: &Service, run: &JobRun) -> String {
+        let tasks = self.tables.tasks_of_service(service.id).filter(|task| task.job_iteration == Some(run.number));
+        let task = match Vec::from_iter(tasks)[..] {
+            [only] => format!("&task={}", only.id),
+            _ => String::new(),
+        };
+        let since = seconds(run.started_at).saturating_sub(1);
+        let until = run.ended_at.map(|end| format!("&until={}", seconds(end) + 2)).unwrap_or_default();
+        format!("/logs?service={}{task}&since={since}{until}", service.spec.name)
+    }
+
+    const fn state(run: &JobRun) -> Badge {
         match run.state {
             RunState::Active => Badge(BUSY, "running"),
             RunState::Succeeded => Badge(GOOD, "succeeded"),

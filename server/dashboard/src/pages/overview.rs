@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use askama::Template;
 use skep_manager_core::applications::{git, image_check, releases};
-use skep_manager_core::problems::{Effect, effect};
+use skep_manager_core::problems::{Effect, effect, idle_note};
 use skep_manager_core::routes::route_errors::Responses;
 use skep_model::application::{Release, ReleaseReason};
 use skep_model::history::EventKind;
@@ -83,6 +83,9 @@ impl<'a> Row<'a> {
             origin: application.and_then(|application| Origin::of(tables, application)),
             state: match rows.as_slice() {
                 _ if mostly_fails && !is_unreachable => Badge(BAD, "failing"),
+                _ if all_run && services.iter().any(|service| idle_note(service).is_some()) => {
+                    Badge(WARN, "not serving")
+                }
                 _ if all_run && let Some(warning) = warning(snapshot, services) => warning,
                 [only] => only.state,
                 _ if is_unreachable || has(BAD) && !has(GOOD) && !has(WARN) => Badge(BAD, "down"),

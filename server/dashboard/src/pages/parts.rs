@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use askama::Template;
 use askama::filters::HtmlSafe;
-use skep_manager_core::problems::{Effect, TaskCounts, effect, task_counts};
-use skep_model::port::Protocol;
-use skep_model::problem::{Problem, ProblemKey, ProblemKind};
+use skep_manager_core::problems::{Effect, TaskCounts, effect, merge, task_counts};
+use skep_model::port::{PortRange, Protocol, service_ranges};
+use skep_model::problem::{Problem, ProblemKey};
 use skep_model::task::Slot;
 use skep_model::{Service, Task, TaskState, Timestamp};
 use skep_raft_store::Tables;
@@ -104,13 +104,10 @@ impl Charts {
     }
 }
 
-/// The name of an application, and the number of the release to which a rollback might end a problem.
-type WayBack = (String, u64);
-
 #[derive(Template)]
 #[template(path = "problems.html")]
 pub(super) struct Problems {
-    shown: Vec<(Tone, Problem, Option<WayBack>)>,
+    shown: Vec<(Tone, Problem)>,
     hidden: usize,
     /// The number of problems whose details are visible without a click.
     pub(super) expanded: usize,
@@ -119,18 +116,15 @@ pub(super) struct Problems {
 impl Problems {
     pub(super) fn new(snapshot: &Snapshot, all: impl IntoIterator<Item = Problem>) -> Self {
         let with_tone = |problem: Problem| {
-            let effect = effect(&snapshot.tables, &problem);
-            let is_outage =
-                matches!(effect, Effect::DomainsDown(_)) || matches!(problem.key.kind, ProblemKind::RouteErrors(_));
-            let rollback =
-                problem.services.first().filter(|_| is_outage).and_then(|name| rollback_for(&snapshot.tables, name));
-            let tone = match effect {
+            let tone = match effect(&snapshot.tables, &problem) {
                 Effect::Preview => IDLE,
                 Effect::NotUpdated | Effect::Other => WARN,
                 _ => BAD,
             };
-            (tone, problem, rollback)
+            (tone, problem)
         };
+        let mut all = Vec::from_iter(all);
+        merge(&snapshot.tables, &mut all);
         let mut all = all.into_iter();
         Self {
             shown: all.by_ref().take(PROBLEMS_MAX).map(with_tone).collect(),
@@ -154,12 +148,6 @@ impl Problems {
     pub(super) const fn is_empty(&self) -> bool {
         self.shown.is_empty()
     }
-}
-
-/// Returns the name of a service's application, and the release to which `skep rollback` would return.
-fn rollback_for(tables: &Tables, service: &str) -> Option<WayBack> {
-    let application = tables.application(tables.services.by_name(service)?.owner)?;
-    Some((application.name.clone(), skep_manager_core::applications::default_target(tables, application, false)?))
 }
 
 /// A sentence in which the commands between single quotes are shown as code.
@@ -255,15 +243,13 @@ fn addresses(snapshot: &Snapshot, service: &Service) -> Vec<Address> {
     let routes = routes.map(|route| Address { text: route.address(), url: route.url() });
     let own =
         snapshot.tables.nodes.get(snapshot.node).and_then(|node| node.status.addr.parse::<std::net::IpAddr>().ok());
-    let ports = service.endpoint.ports.iter().filter(|port| port.published_port != 0).map(|port| {
+    let ports = service_ranges(service.endpoint.ports.iter().filter(|port| port.published_port != 0));
+    let ports = ports.into_iter().map(|PortRange { kind: port, published, .. }| {
         let is_tcp = port.protocol == Protocol::Tcp;
         let url = own
-            .filter(|_| is_tcp)
+            .filter(|_| is_tcp && published.first == published.last)
             .map(|host| format!("http://{}", std::net::SocketAddr::new(host, port.published_port)));
-        Address {
-            text: format!(":{}{}", port.published_port, if is_tcp { "" } else { "/udp" }),
-            url: url.unwrap_or_default(),
-        }
+        Address { text: format!(":{published}{}", if is_tcp { "" } else { "/udp" }), url: url.unwrap_or_default() }
     });
     routes.chain(ports).collect()
 }

@@ -55,13 +55,13 @@ pub(crate) struct View {
     #[serde(rename = "where")]
     condition: String,
     /// The period, in seconds since 1970.
-    since: u64,
-    until: u64,
+    pub(super) since: u64,
+    pub(super) until: u64,
     /// The length of a period that ends now, in seconds. Only used without `until`.
     last: Option<u64>,
 }
 
-fn seconds(time: Timestamp) -> u64 {
+pub(super) fn seconds(time: Timestamp) -> u64 {
     u64::try_from(time.as_nanos() / 1_000_000_000).unwrap_or_default()
 }
 
@@ -78,7 +78,7 @@ impl View {
     }
 
     /// Returns another view if the period of this one has no end, or runs backwards.
-    fn corrected(&self) -> Option<Self> {
+    pub(super) fn corrected(&self) -> Option<Self> {
         match self.until {
             0 => Some(self.pinned()),
             until => (until < self.since).then(|| self.between(until, self.since)),
@@ -86,7 +86,7 @@ impl View {
     }
 
     /// Returns the address of a page. Without `until`, it has no period.
-    fn address(&self, path: &str) -> String {
+    pub(super) fn address(&self, path: &str) -> String {
         let period =
             if self.until == 0 { Default::default() } else { [self.since.to_string(), self.until.to_string()] };
         let pairs = [
@@ -148,9 +148,9 @@ impl View {
 /// The form that selects the period.
 #[derive(Template)]
 #[template(path = "period.html")]
-struct PeriodForm<'a> {
-    view: &'a View,
-    path: &'static str,
+pub(super) struct PeriodForm<'a> {
+    pub(super) view: &'a View,
+    pub(super) path: &'static str,
 }
 
 impl HtmlSafe for PeriodForm<'_> {}
@@ -337,14 +337,9 @@ impl Found {
 pub(crate) async fn logs(
     state: State,
     Extension(visitor): Extension<Visitor>,
-    Query(mut view): Query<View>,
+    Query(view): Query<View>,
 ) -> Result<Response, Failure> {
     let tables = crate::snapshot::manager(&state.daemon).await?.stale_view();
-    if let Some(name) =
-        tables.services.by_name(&view.service).and_then(|service| tables.application_name(service.owner))
-    {
-        name.clone_into(&mut view.application);
-    }
     if let Some(view) = view.corrected() {
         return Ok(Redirect::to(&view.address("/logs")).into_response());
     }
@@ -359,8 +354,16 @@ pub(crate) async fn logs(
         services.push(view.service.clone());
     }
     services.sort();
+
+    // The events of a service include those of its application. The form must not keep that choice.
+    let mut scope = view.clone();
+    if let Some(name) =
+        tables.services.by_name(&view.service).and_then(|service| tables.application_name(service.owner))
+    {
+        name.clone_into(&mut scope.application);
+    }
     let (found, timeline) =
-        tokio::join!(Found::fetch(&visitor, &view), Timeline::fetch(&visitor, &view, SIDE_EVENTS_MAX));
+        tokio::join!(Found::fetch(&visitor, &scope), Timeline::fetch(&visitor, &scope, SIDE_EVENTS_MAX));
     let page = LogPage {
         view: &view,
         period: PeriodForm { view: &view, path: "/logs" },
@@ -368,5 +371,5 @@ pub(crate) async fn logs(
         found,
         timeline: timeline.ok(),
     };
-    Ok(Frame::fixed(&visitor, "Logs", "/history", Ok(page.to_string())))
+    Ok(Frame::fixed(&visitor, "Logs", "/logs", Ok(page.to_string())))
 }

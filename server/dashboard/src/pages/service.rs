@@ -12,6 +12,8 @@ use crate::snapshot::Snapshot;
 pub(super) struct ServicePage<'a> {
     application: Option<&'a str>,
     service: ServiceRow,
+    /// The form for scaling follows this number.
+    replicas: Option<u64>,
     problems: Problems,
     tasks: TaskTable<'a>,
 }
@@ -22,6 +24,7 @@ impl<'a> ServicePage<'a> {
         Some(Self {
             application: snapshot.tables.application_name(service.owner),
             service: ServiceRow::new(snapshot, service),
+            replicas: replicas(service),
             problems: Problems::new(
                 snapshot,
                 skep_monitoring::problems::of_service(&snapshot.tables, &snapshot.problems, service),
@@ -42,14 +45,17 @@ pub(super) struct Tools<'a> {
 
 impl<'a> Tools<'a> {
     pub(super) fn new(tables: &Tables, service: &'a Service, may_change: bool) -> Self {
-        let replicas = if let ServiceMode::Replicated { replicas } = service.spec.mode { Some(replicas) } else { None };
         let name = &service.spec.name;
         let has_actions = may_change && !service.spec.mode.is_job();
         Self {
             name,
             has_actions,
-            replicas,
+            replicas: replicas(service),
             charts: Charts::new("service", vec![Charted::new(name.clone(), tables, Some(service))]),
         }
     }
+}
+
+const fn replicas(service: &Service) -> Option<u64> {
+    if let ServiceMode::Replicated { replicas } = service.spec.mode { Some(replicas) } else { None }
 }

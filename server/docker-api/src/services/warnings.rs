@@ -4,7 +4,7 @@ use skep_http::State;
 use skep_manager_core::access::confinement::reason_for_trust;
 use skep_model::owner::Trust;
 use skep_model::port::PortConfig;
-use skep_model::{Application, ServiceSpec};
+use skep_model::{Application, Service, ServiceSpec};
 use skep_raft_store::Tables;
 
 /// Returns the warnings for a new spec. `before` is the spec that it replaces.
@@ -28,6 +28,20 @@ pub(super) fn for_spec(state: &State, spec: &ServiceSpec, before: Option<&Servic
         )
     }));
     warnings
+}
+
+/// Returns a warning if a client scales or restarts a service that will not run.
+pub(super) fn no_task_starts(before: &Service, spec: &ServiceSpec) -> Option<String> {
+    let name = &spec.name;
+    let is_forced = spec.task_template.force_update != before.spec.task_template.force_update;
+    if spec.is_scaled_to_zero() {
+        is_forced
+            .then(|| format!("service {name} has 0 replicas, so no task starts: use 'skep service scale {name}=1'"))
+    } else if before.stopped && !spec.mode.is_job() {
+        Some(format!("service {name} is stopped, so no task starts: use 'skep start {name}'"))
+    } else {
+        None
+    }
 }
 
 /// Returns a warning for each application that a change has made trusted.

@@ -85,7 +85,7 @@ pub(super) async fn describe(state: &DaemonState, call: &Call) -> Option<String>
     let mut words: Vec<String> = fixed.map(str::to_owned).collect();
     words.first_mut().into_iter().for_each(|noun| {
         if noun != "dns" {
-            *noun = noun.trim_start_matches("all-").trim_end_matches('s').to_owned()
+            *noun = noun.trim_start_matches("all-").replace("ies", "y").trim_end_matches('s').to_owned()
         }
     });
     words.extend(match *method {
@@ -190,6 +190,8 @@ pub struct AuditQuery {
     count: Option<usize>,
     /// A time in RFC 3339 or in seconds since 1970.
     since: String,
+    /// A time like `since`. Entries from this time on are left out, so the time of a page's first entry selects the page before.
+    until: String,
     user: String,
 }
 
@@ -198,48 +200,57 @@ impl AuditQuery {
         self.count.unwrap_or(COUNT_DEFAULT).min(COUNT_MAX)
     }
 
-    async fn read_local(self, state: &State) -> Result<Vec<AuditEntry>, ApiError> {
-        let invalid = || ApiError::bad_request(format!("invalid time {:?}: use RFC 3339 or seconds", self.since));
-        let since =
-            Some(&self.since).filter(|text| !text.is_empty()).map(|text| Timestamp::parse(text).ok_or_else(invalid));
-        let since = since.transpose()?;
+    async fn read_local(self, state: &State, count: usize) -> Result<Vec<AuditEntry>, ApiError> {
+        let parse = |text: &str| {
+            let invalid = || ApiError::bad_request(format!("invalid time {text:?}: use RFC 3339 or seconds"));
+            (!text.is_empty()).then(|| Timestamp::parse(text).ok_or_else(invalid)).transpose()
+        };
+        let since = parse(&self.since)?;
+        let until = parse(&self.until)?;
         let state = state.0.clone();
         let read = move || {
             let is_of_user =
                 |entry: &AuditEntry| self.user.is_empty() || entry.user.split(' ').next() == Some(&self.user);
-            state.audit.latest(self.count(), |entry| Some(entry.time) >= since && is_of_user(entry))
+            let is_in_period = |time| Some(time) >= since && until.is_none_or(|until| time < until);
+            state.audit.latest(count, |entry| is_in_period(entry.time) && is_of_user(entry))
         };
         tokio::task::spawn_blocking(read).await.map_err(ApiError::internal)
     }
 }
 
-/// Returns the entries of this node, with one JSON value per line.
+/// Returns the entries of this node, with one JSON value per line. One more than asked for shows that there are more.
 pub async fn local(state: State, Query(query): Query<AuditQuery>) -> Result<Response, ApiError> {
-    let lines = query.read_local(&state).await?.into_iter().map(|entry| json_line(&entry));
+    let count = query.count() + 1;
+    let lines = query.read_local(&state, count).await?.into_iter().map(|entry| json_line(&entry));
     Ok(Body::from_stream(futures::stream::iter(lines)).into_response())
 }
 
 pub async fn merged(state: State, Query(query): Query<AuditQuery>) -> Result<Json<AuditLog>, ApiError> {
     let count = query.count();
     let mut log = AuditLog::default();
-    let path =
-        format!("/skep/v1/audit-log/local?count={count}&since={}&user={}", escape(&query.since), escape(&query.user));
-    let own = query.read_local(&state).await?;
-    let Ok(manager) = state.swarm.manager().await else {
-        log.entries.extend(own.into_iter().rev().map(|entry| AuditEntry { node: skep_engine::host_name(), ..entry }));
-        return Ok(Json(log));
-    };
-    let nodes = manager.stale_view().nodes.iter().cloned().collect();
-    for (node, entries) in node_calls::ask_all::<AuditEntry>(&state, nodes, &path, count).await {
-        let name = node.display_name();
-        match entries {
-            Some(entries) => {
-                log.entries.extend(entries.into_iter().rev().map(|it| AuditEntry { node: name.clone(), ..it }))
+    let [since, until, user] = [&query.since, &query.until, &query.user].map(|text| escape(text));
+    let path = format!("/skep/v1/audit-log/local?count={count}&since={since}&until={until}&user={user}");
+    let own = query.read_local(&state, count + 1).await?;
+    match state.swarm.manager().await {
+        Ok(manager) => {
+            let nodes = manager.stale_view().nodes.iter().cloned().collect();
+            for (node, entries) in node_calls::ask_all::<AuditEntry>(&state, nodes, &path, count + 1).await {
+                let name = node.display_name();
+                match entries {
+                    Some(entries) => {
+                        log.entries.extend(entries.into_iter().rev().map(|it| AuditEntry { node: name.clone(), ..it }));
+                    }
+                    None => log.missing_nodes.push(name),
+                }
             }
-            None => log.missing_nodes.push(name),
+        }
+        Err(_) => {
+            log.entries
+                .extend(own.into_iter().rev().map(|entry| AuditEntry { node: skep_engine::host_name(), ..entry }));
         }
     }
     log.entries.sort_by_key(|entry| entry.time);
+    log.has_earlier = log.entries.len() > count;
     log.entries.drain(..log.entries.len().saturating_sub(count));
     Ok(Json(log))
 }

@@ -15,7 +15,7 @@ use crate::{ApiError, DaemonState};
 /// The start of each user's token. Other values of `Authorization` are meant for somebody else.
 pub const TOKEN_PREFIX: &str = "skep_";
 /// The longest time for which a connection stays open after its user was removed or has expired.
-const REVOCATION_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const REVOCATION_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The other end of a connection. Each request has it as an extension.
 #[derive(Clone, Debug)]

@@ -1,8 +1,10 @@
 //! The one-time links and the sessions of the dashboard.
 //!
 //! Neither is in the store, so both work while the cluster has no quorum. The manager that has created a
-//! link remembers it. A session is a cookie that each manager can check with a key of the cluster.
+//! link remembers it. A session is a cookie that each manager can check with a key of the cluster. The store only has
+//! the sessions whose users have logged out.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
@@ -14,11 +16,13 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
 use futures::StreamExt as _;
 use ring::hmac;
 use skep_api_types::team::{Credential, LinkRequest};
+use skep_manager_core::access::AccessCommand;
+use skep_manager_core::control::Command;
 use skep_model::NodeId;
-use skep_model::user::Principal;
+use skep_model::user::{Principal, SessionId};
 use skep_raft_store::Tables;
 
-use super::peer::active_user;
+use super::peer::{REVOCATION_INTERVAL, active_user};
 use crate::caller::{Caller, Identity, Source, now};
 use crate::json::{JsonBody, parse};
 use crate::state::links::Session;
@@ -29,6 +33,7 @@ const LINK_LIFETIME: Duration = Duration::from_secs(5 * 60);
 pub const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 /// Maximum number of unused links. Further requests are refused until some have expired.
 const LINKS_MAX: usize = 1000;
+const END_RETRY_DELAY: Duration = Duration::from_secs(1);
 const HOST_LEN_MAX: usize = 260;
 
 impl Session {
@@ -77,18 +82,48 @@ impl Session {
             Principal::User(id) => Identity::User(active_user(tables, id).filter(|user| !user.spec.previews_only)?),
         };
         let source = Source::named(self.account.clone(), format!("{origin}, dashboard"));
-        (self.host == host && now() < self.expires).then_some(Caller { identity, source })
+        (self.host == host && !self.has_ended(tables)).then_some(Caller { identity, source })
     }
 
-    /// Returns the time until the session ends.
-    #[must_use]
-    pub fn time_left(&self) -> Duration {
-        self.expires.since(now())
+    const fn id(&self) -> SessionId {
+        SessionId { principal: self.principal, expires: self.expires }
     }
 
-    /// Adds the login to the audit log.
-    pub fn record_login(state: &DaemonState, caller: &Caller) {
-        super::audit::record(state, caller.entry("dashboard login".to_owned()), StatusCode::OK);
+    fn has_ended(&self, tables: &Tables) -> bool {
+        now() >= self.expires || tables.cluster().is_none_or(|cluster| cluster.ended_sessions.contains(self.id()))
+    }
+
+    /// Returns once the session or its user has ended, or the daemon stops.
+    pub async fn departure(self, state: Arc<DaemonState>) {
+        let watch = async {
+            while let Ok(manager) = state.swarm.manager().await
+                && self.caller(&manager.stale_view(), &self.host, "").is_some()
+            {
+                tokio::time::sleep(REVOCATION_INTERVAL).await;
+            }
+        };
+        state.stop.run_until_cancelled(watch).await;
+    }
+
+    /// Ends the session on all managers. Tries until the cluster has stored that, or the daemon stops.
+    pub async fn end(self, state: Arc<DaemonState>) {
+        let store = async {
+            while let Ok(manager) = state.swarm.manager().await
+                && !self.has_ended(&manager.stale_view())
+            {
+                let command = Command::Access { command: AccessCommand::EndSession { session: self.id() } };
+                // The read makes this manager's copy of the store catch up.
+                if manager.execute(Principal::Root, command).await.is_err() || manager.read().await.is_err() {
+                    tokio::time::sleep(END_RETRY_DELAY).await;
+                }
+            }
+        };
+        state.stop.run_until_cancelled(store).await;
+    }
+
+    /// Adds a `login` or a `logout` to the audit log.
+    pub fn record(state: &DaemonState, caller: &Caller, action: &str) {
+        super::audit::record(state, caller.entry(format!("dashboard {action}")), StatusCode::OK);
     }
 }
 

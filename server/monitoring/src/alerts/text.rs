@@ -8,10 +8,12 @@ use skep_model::problem::Problem;
 
 /// Maximum number of problems that a text describes. The others are counted.
 const PROBLEMS_MAX: usize = 10;
-/// The limits of Discord in characters, and of ntfy and Slack in bytes.
+/// The limits of one message at Discord, and at ntfy and Slack, in bytes. A longer text is sent in parts.
 const DISCORD_LEN_MAX: usize = 2000;
 const TEXT_LEN_MAX: usize = 4000;
 const TITLE_LEN_MAX: usize = 150;
+/// Maximum number of parts. The last one then says that there is more.
+const PARTS_MAX: usize = 10;
 
 pub(super) struct Text {
     pub(super) title: String,
@@ -111,27 +113,90 @@ impl Text {
         format!("{}]\n{}", self.title.split(']').next().unwrap_or_default(), self.body)
     }
 
-    pub(super) fn slack(&self) -> SlackMessage {
-        let text = format!("{:.TEXT_LEN_MAX$}", self.for_chat());
-        SlackMessage { text: text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;"), mrkdwn: false }
+    pub(super) fn slack(&self) -> Vec<SlackMessage> {
+        let escape = |letter| match letter {
+            '&' => "&amp;".to_owned(),
+            '<' => "&lt;".to_owned(),
+            '>' => "&gt;".to_owned(),
+            other => other.to_string(),
+        };
+        let parts = split(&self.for_chat(), TEXT_LEN_MAX, escape);
+        parts.into_iter().map(|text| SlackMessage { text, mrkdwn: false }).collect()
     }
 
-    pub(super) fn discord(&self) -> DiscordMessage {
-        let content = format!("{:.DISCORD_LEN_MAX$}", self.for_chat());
-        DiscordMessage { content, allowed_mentions: DiscordMentions { parse: [] } }
+    pub(super) fn discord(&self) -> Vec<DiscordMessage> {
+        // Markdown would make links of a container's text, and drop the backslashes of a command.
+        let escape =
+            |letter: char| if r"\*_~`|[]<>#".contains(letter) { format!("\\{letter}") } else { letter.to_string() };
+        let parts = split(&self.for_chat(), DISCORD_LEN_MAX, escape).into_iter();
+        parts.map(|content| DiscordMessage { content, allowed_mentions: DiscordMentions { parse: [] } }).collect()
     }
 
-    pub(super) fn ntfy(&self) -> String {
-        self.body[..self.body.floor_char_boundary(TEXT_LEN_MAX)].to_owned()
+    pub(super) fn ntfy(&self) -> Vec<String> {
+        split(&self.body, TEXT_LEN_MAX, String::from)
     }
+}
+
+/// Escapes a text, and splits it into parts of at most `len_max` bytes. A part ends with a line if that is possible.
+fn split(text: &str, len_max: usize, escape: fn(char) -> String) -> Vec<String> {
+    let mut parts = Vec::new();
+    let mut part = String::new();
+    for line in text.split_inclusive('\n') {
+        let letters = Vec::from_iter(line.chars().map(escape));
+        let line_len: usize = letters.iter().map(String::len).sum();
+        if part.len() + line_len > len_max {
+            parts.push(std::mem::take(&mut part));
+        }
+        for letter in letters {
+            if part.len() + letter.len() > len_max {
+                parts.push(std::mem::take(&mut part));
+            }
+            part += &letter;
+        }
+    }
+    parts.push(part);
+
+    // Chats refuse an empty message.
+    parts.retain(|part| !part.trim().is_empty());
+    if parts.len() > PARTS_MAX {
+        parts.truncate(PARTS_MAX - 1);
+        parts.push("'skep status' shows the rest.".to_owned());
+    }
+    parts
 }
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
     use skep_model::problem::{ProblemKind, ProblemSubject};
     use skep_model::{NodeId, ServiceId};
 
     use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 50, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn chats_show_a_cause_whole_and_as_text(cause in r"[a-cä@!&*_~`|<>#()\[\]\\]{1,2500}") {
+            let text = Text::new("", &Message { begun: vec![Problem::new(&cause)], ..Message::default() });
+
+            let mut shown = String::new();
+            for DiscordMessage { content, .. } in text.discord() {
+                prop_assert!(content.len() <= DISCORD_LEN_MAX);
+                let mut letters = content.chars();
+                while let Some(letter) = letters.next() {
+                    prop_assert!(!"*_~`|<[".contains(letter), "{content}");
+                    shown.extend(if letter == '\\' { letters.next() } else { Some(letter) });
+                }
+            }
+            prop_assert_eq!(&shown, &text.for_chat());
+
+            let sent = String::from_iter(text.slack().into_iter().map(|part| part.text));
+            prop_assert!(!sent.contains(['<', '>']));
+            prop_assert_eq!(sent.replace("&lt;", "<").replace("&gt;", ">").replace("&amp;", "&"), text.for_chat());
+        }
+    }
 
     #[test]
     fn services_of_a_lost_node_are_only_named() {
@@ -150,7 +215,7 @@ mod tests {
         let text = Text::new("shop", &Message { begun, ..Message::default() });
         assert_eq!(text.title, "[Skep shop] Problem: node n2 is down <!channel>");
         assert_eq!(
-            text.slack().text,
+            text.slack()[0].text,
             "[Skep shop]\nProblem: node n2 is down &lt;!channel&gt;\nCause: no heartbeat\n- affected services: db, web\n\
              Remedy: Start it."
         );

@@ -12,6 +12,7 @@ use skep_api_types::application::{FieldChange, ServiceAction, ServiceChange};
 use skep_model::anonymous_volumes::REPLICA_SUFFIX;
 use skep_model::application::{ApplicationService, ApplicationSpec};
 use skep_model::container::{ContainerSpec, MountKind};
+use skep_model::port::{PortRange, service_ranges};
 use skep_model::route::Route;
 use skep_model::units::Nanos;
 use skep_model::volume_policy::VolumePolicy;
@@ -153,9 +154,10 @@ fn settings(spec: &ServiceSpec) -> Settings {
         }
         other => add(&mut all, "deploy.mode".into(), other.as_str().to_owned()),
     }
-    for port in std::mem::take(&mut rest.endpoint_spec.get_or_insert_default().ports) {
+    let ports = std::mem::take(&mut rest.endpoint_spec.get_or_insert_default().ports);
+    for PortRange { kind: port, published, target } in service_ranges(&ports) {
         let host = port.host_ip.map(|ip| format!("{ip}:")).unwrap_or_default();
-        let name = format!("ports.{host}{}:{}/{}", port.published_port, port.target_port, port.protocol.as_str());
+        let name = format!("ports.{host}{published}:{target}/{}", port.protocol.as_str());
         let allowed = String::from_iter(port.allow.iter().map(|range| format!(", allow {range}")));
         add(&mut all, name, format!("{:?}{allowed}", port.publish_mode).to_lowercase());
     }

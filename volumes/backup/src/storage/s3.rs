@@ -1,6 +1,6 @@
 //! A repository in a bucket of Amazon S3 or a compatible service.
 //!
-//! Requests are signed in their URL. No error may therefore contain a URL, or the body of a
+//! Requests are signed in their URL. No error may therefore contain a URL, or the whole body of a
 //! response, which can repeat the signed request.
 
 use std::io::Read as _;
@@ -38,6 +38,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 const LATE_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The maximum length of an error code in a message.
 const CODE_LEN_MAX: usize = 64;
+const MESSAGE_LEN_MAX: usize = 300;
 
 pub(crate) struct S3 {
     client: Client,
@@ -67,9 +68,20 @@ impl Response {
 
     /// Returns the text of an element of an error, if it is a single word.
     fn word_in(&self, element: &str) -> Option<&str> {
+        self.text_in(element).filter(|text| is_word(text))
+    }
+
+    fn text_in(&self, element: &str) -> Option<&str> {
         let body = str::from_utf8(&self.body).ok().filter(|_| !self.status.is_success())?;
-        let (word, _) = body.split_once(&format!("<{element}>"))?.1.split_once("</")?;
-        is_word(word).then_some(word)
+        Some(body.split_once(&format!("<{element}>"))?.1.split_once("</")?.0)
+    }
+
+    /// Returns the server's own explanation, unless it only repeats the code, or may contain the signed request.
+    fn message(&self) -> Option<String> {
+        let text = self.text_in("Message")?.trim().trim_end_matches('.');
+        let says_more = !text.is_empty() && !text.replace(' ', "").eq_ignore_ascii_case(self.code());
+        let is_safe = !text.contains('=') && !text.contains(char::is_control);
+        (says_more && is_safe).then(|| format!("{text:.MESSAGE_LEN_MAX$}"))
     }
 
     fn is_temporary(&self) -> bool {
@@ -168,16 +180,19 @@ impl S3 {
     }
 
     fn refusal(&self, verb: &str, response: &Response) -> WorkError {
+        let own_message = response.message();
         let hint = match response.code() {
             "NoSuchBucket" => "the bucket does not exist",
             "InvalidAccessKeyId" => "the access key ID is unknown",
             "SignatureDoesNotMatch" => "the secret access key is wrong",
-            "AccessDenied" => "access is denied: check the access key, its permissions, and this node's clock",
+            "AccessDenied" if own_message.is_none() => {
+                "access is denied: check the access key, its permissions, and this node's clock"
+            }
             "RequestTimeTooSkewed" => "this node's clock is wrong",
             "PermanentRedirect" | "AuthorizationQueryParametersError" | "AuthorizationHeaderMalformed" => {
                 "the region or the endpoint is wrong"
             }
-            _ => "the server refused the request",
+            _ => own_message.as_deref().unwrap_or("the server refused the request"),
         };
         let status = format!("HTTP {} {}", response.status.as_u16(), response.code());
         let message = format!("cannot {verb} {}: {hint} ({})", self.describe(), status.trim_end());
@@ -377,6 +392,19 @@ mod tests {
             false => (400, "<Error><Code>AuthorizationHeaderMalformed</Code><Region>garage</Region></Error>"),
         });
         s3.prepare().unwrap();
+    }
+
+    #[test]
+    fn message_of_the_server_is_passed_on_unless_it_repeats_the_request() {
+        let error = |body| serve(move |_| (403, body)).prepare().unwrap_err().message;
+        let cap = error(
+            "<Error><Code>AccessDenied</Code><Message>Cannot upload files, storage cap exceeded.</Message></Error>",
+        );
+        assert!(cap.contains("storage cap exceeded (HTTP 403") && !cap.contains("access key"), "{cap}");
+        let plain = error("<Error><Code>AccessDenied</Code><Message>Access Denied</Message></Error>");
+        assert!(plain.contains("check the access key"), "{plain}");
+        let echo = error("<Error><Code>Invalid</Code><Message>GET /?X-Amz-Signature=abc</Message></Error>");
+        assert!(!echo.contains("abc"), "{echo}");
     }
 
     #[test]

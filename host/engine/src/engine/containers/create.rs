@@ -80,8 +80,9 @@ impl Containers {
         Ok(())
     }
 
-    /// Checks mount targets and the parent cgroup.
+    /// Checks the names in `/etc`, mount targets and the parent cgroup.
     fn check(&self, config: &ContainerConfig) -> Result<(), String> {
+        crate::container::rootfs::check_etc(config)?;
         config.mounts.iter().try_for_each(targets::check)?;
         config.payloads.iter().try_for_each(|payload| targets::check_file(&payload.target))?;
         match config.options.cgroup_parent.as_str() {

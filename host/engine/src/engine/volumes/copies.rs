@@ -27,6 +27,8 @@ pub struct CopyInventory {
     /// The copies that were deleted or removed on purpose. Such a copy may still exist.
     pub tombstones: BTreeSet<CopyId>,
     pub generations: BTreeMap<CopyId, Generation>,
+    /// The names of the volumes that have data, but no readable record.
+    pub damaged: BTreeSet<String>,
 }
 
 impl CopyInventory {
@@ -52,7 +54,8 @@ impl VolumeCopies<'_> {
         let places = set_aside.iter().map(|&id| (id, None)).chain(visible);
         let generations = places.map(|(id, name)| (id, store.generations.get(id, &store.record_dir(id, name))));
         let generations = generations.collect();
-        CopyInventory { volumes, set_aside, tombstones: store.list_tombstones(), generations }
+        let damaged = store.list_damaged(&volumes);
+        CopyInventory { volumes, set_aside, tombstones: store.list_tombstones(), generations, damaged }
     }
 
     /// Reads the generation of a copy from disk. `name` is the volume that the copy is, unless it is set aside.

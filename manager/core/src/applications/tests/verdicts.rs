@@ -174,6 +174,29 @@ fn release_is_not_blamed_for_the_condition_of_a_node() {
 }
 
 #[test]
+fn failures_during_a_condition_do_not_count_after_it() {
+    let mut site = Site::released_after(0);
+    let set_conditions = |site: &mut Site, kinds: &[ConditionKind]| {
+        let conditions = || kinds.iter().map(|&kind| (kind, Condition::default())).collect();
+        (1..=2).for_each(|number| site.world.node(number, |node| node.description.conditions = conditions()));
+    };
+    set_conditions(&mut site, &[ConditionKind::Dns]);
+    site.visit(10, many(0), many(20));
+    set_conditions(&mut site, &[]);
+    site.visit(1, many(1), many(0));
+    check(&site.world, &["at 3;"]);
+}
+
+#[test]
+fn only_visitor_cannot_roll_a_release_back_with_a_cookie() {
+    let visitor = |count| Requests { count, only_client: Some([10, 0, 0, 1].into()) };
+    let mut site = Site { has_plain_failure: false, ..Site::released_after(0) };
+    site.samples.iter_mut().for_each(|(_, sample)| sample.served = visitor(20));
+    site.visit(10, many(0), visitor(20));
+    check(&site.world, &["at 3;"]);
+}
+
+#[test]
 fn monitoring_window_goes_on_after_a_failed_hotfix() {
     let mut released = Site::released_after(0);
     released.visit(2, many(0), many(20));

@@ -1,6 +1,8 @@
 //! Turns the changes of a commit into events.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
 
 use skep_model::alert::AlertReceiver;
 use skep_model::application::{Application, Release, ReleaseState};
@@ -9,6 +11,7 @@ use skep_model::history::{EventKind, HistoryEvent, ReleaseSwitch};
 use skep_model::problem::ProblemSubject;
 use skep_model::reboot::MaintenancePhase;
 use skep_model::task::{FailureKind, RestartCondition, Slot};
+use skep_model::units::describe_duration;
 use skep_model::volume_operation::{Phase, Request, VolumeOperation};
 use skep_model::{
     Availability, GitSource, ManagedVolumeId, Node, NodeId, NodeState, Object, Owner, Service, ServiceMode, Task,
@@ -20,6 +23,8 @@ use crate::problems::effect::owner_of;
 
 /// Texts are cut to this number of characters.
 const TEXT_LEN_MAX: usize = 400;
+/// A node that returns reports its interrupted tasks within this time.
+const RETURN_REPORT_TIME: Duration = Duration::from_secs(60);
 
 /// Returns the events of a commit. `tables` may be later than the commit, and only provides names.
 #[must_use]
@@ -41,6 +46,9 @@ pub fn of_commit(tables: &Tables, commit: &Commit) -> Vec<HistoryEvent> {
                     recorder.task(old, &new.ended_by(failure));
                 }
                 recorder.task(old, new);
+                if old.running_since.is_none() && new.running_since.is_some() {
+                    recorder.replacement(new);
+                }
             }
             (Some(Object::Node(old)), Some(Object::Node(new))) => recorder.node(old, new),
             (Some(Object::Node(old)), None) => recorder.about_node(old, "was removed from the cluster"),
@@ -198,6 +206,37 @@ impl<'a> Recorder<'a> {
         event.task = new.id.to_string();
     }
 
+    /// Records that a task has begun to run, if its predecessor was lost with its node.
+    fn replacement(&mut self, task: &Task) -> Option<()> {
+        if task.is_one_off || task.job_iteration.is_some() {
+            return None;
+        }
+        let is_earlier = |other: &&Arc<Task>| other.slot == task.slot && other.meta.created_at < task.meta.created_at;
+        let earlier = Vec::from_iter(self.tables.tasks_of_service(task.service_id).filter(is_earlier));
+        let lost = earlier.iter().filter(|other| other.running_since.is_some()).max_by_key(|it| it.meta.created_at)?;
+        let node = self.tables.nodes.get(lost.node_id?)?;
+        let down_at = node.status.last_down_at?;
+
+        // The first successor may never have run.
+        let successors = earlier.iter().map(|other| other.meta.created_at).filter(|&at| at > lost.meta.created_at);
+        let replaced_at = successors.fold(task.meta.created_at, Ord::min);
+        let has_outlasted_outage =
+            node.status.state == NodeState::Ready && replaced_at > node.status.since.plus(RETURN_REPORT_TIME);
+        if lost.running_since? > down_at || replaced_at < down_at || has_outlasted_outage {
+            return None;
+        }
+
+        let from = node.display_name();
+        let to = self.node_name(task.node_id?);
+        let change = if from == to { format!("runs on {to} again") } else { format!("moved from {from} to {to}") };
+        let away = describe_duration(self.commit.at.since(down_at));
+        let text = format!("{} {change}, and was away for {away}", task.slot_name());
+        let event = self.add_for(task.owner, EventKind::Failover, text);
+        event.service.clone_from(&task.service_name);
+        event.node = to;
+        Some(())
+    }
+
     fn about_node(&mut self, node: &Node, text: &str) {
         self.add(EventKind::Node, format!("node {} {text}", node.display_name())).node = node.display_name();
     }
@@ -212,7 +251,8 @@ impl<'a> Recorder<'a> {
         } else if old.description.boot.is_some() && old.description.boot != new.description.boot {
             self.about_node(new, "is back after a reboot");
         } else if is_down(old) && !is_down(new) {
-            self.about_node(new, "is back");
+            let away = describe_duration(self.commit.at.since(old.status.last_down_at.unwrap_or(old.status.since)));
+            self.about_node(new, &format!("is back after {away}"));
         }
         if old.spec.role != new.spec.role {
             self.about_node(new, &format!("became a {}", new.spec.role.as_str()));

@@ -1,3 +1,5 @@
+use skep_model::Timestamp;
+
 use super::*;
 
 fn event(kind: EventKind, text: &str, minute: i64) -> HistoryEvent {

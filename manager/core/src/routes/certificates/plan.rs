@@ -258,16 +258,15 @@ impl Planner<'_> {
         let Some(name) = self.tables.dns_names.by_name(host).filter(|_| self.settings.dns.is_some()) else {
             return false;
         };
+        // Either kind of validation can fail for good: the CA may ask other name servers, or a CDN may block the challenge.
+        // So they alternate after failures.
+        let failure = self.tables.certificates.by_name(host).and_then(|certificate| certificate.failure.as_ref());
+        let is_first_choice = failure.is_none_or(|failure| failure.count % 2 == 0);
         match name.control {
             DnsControl::Unknown | DnsControl::NoZone => false,
             DnsControl::Managed | DnsControl::Foreign | DnsControl::Alias(_) if host.starts_with("*.") => true,
-            // DNS-01 can fail for good, for example if the CA asks other servers. So failures alternate with HTTP-01.
-            DnsControl::Managed => {
-                let failure =
-                    self.tables.certificates.by_name(host).and_then(|certificate| certificate.failure.as_ref());
-                name.error.is_none() && failure.is_none_or(|failure| failure.count % 2 == 0)
-            }
-            DnsControl::Foreign | DnsControl::Alias(_) => false,
+            DnsControl::Managed => name.error.is_none() && is_first_choice,
+            DnsControl::Foreign | DnsControl::Alias(_) => name.error.is_none() && !is_first_choice,
         }
     }
 
