@@ -297,7 +297,7 @@ fn revoked_key_and_https(shop: &Shop<'_>) {
 
     shop.push("five", "");
     let add = format!(
-        "skep git add --yes https://{}:8443/old-name.git --ca-file ../git/cert.pem",
+        "skep git add --yes -p shop https://{}:8443/old-name.git --ca-file ../git/cert.pem",
         shop.cluster.host(4).addr()
     );
     admin.prints(&format!("echo wrong | {add} --token-file -"), "has refused the login");

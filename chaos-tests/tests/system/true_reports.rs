@@ -123,5 +123,10 @@ fn volume_whose_record_is_damaged_keeps_its_data() {
     std::fs::write(host.data().join("volumes/data/volume.json"), "").unwrap();
     host.power().on();
     shell.awaits("skep exec db cat /data/rows", "order");
+
+    shell.ok("skep service scale db=0");
+    std::fs::write(host.data().join("volumes/data/volume.json"), "").unwrap();
+    shell.ok("skep service scale -d db=1");
+    shell.awaits("skep exec db cat /data/rows", "order");
     shell.awaits("skep why", "No problems");
 }

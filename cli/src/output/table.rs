@@ -63,7 +63,8 @@ impl Table {
 
     fn new(mut titles: Vec<String>, rows: &[Vec<String>], has_header: bool) -> Self {
         let count = rows.iter().map(Vec::len).max().unwrap_or(0);
-        let mut rows = rows.to_vec();
+        let escaped = |row: &Vec<String>| Vec::from_iter(row.iter().map(|cell| super::escape_controls(cell)));
+        let mut rows = Vec::from_iter(rows.iter().map(escaped));
         rows.iter_mut().chain([&mut titles]).for_each(|row| row.resize(count, String::new()));
         Self { titles, rows, has_header, is_custom: false }
     }
@@ -221,6 +222,12 @@ fn tone(title: &str, cell: &str) -> Tone {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cell_can_neither_start_a_line_nor_control_the_terminal() {
+        let rows = [vec!["HOSTNAME".to_owned()], vec!["a\n\x1b[2J".to_owned()]];
+        assert_eq!(Table::with_header(&rows).render(None), ["HOSTNAME", r"a\n\u{1b}[2J"]);
+    }
 
     /// Renders rows whose cells are separated by `|`, and compares the lines without their colours.
     fn check(rows: &[&str], width: Option<usize>, want: &[&str]) {

@@ -73,6 +73,8 @@ pub enum VolumeError {
         "quota size requested but no quota support: {0}: the file system of the data root must be ext4 or XFS, mounted with prjquota"
     )]
     NoQuota(io::Error),
+    #[error("the record of volume {0} is damaged: create the volume again with its options, or delete {1}")]
+    Damaged(String, PathBuf),
     #[error("cannot save volume {0}")]
     Disk(String, #[source] io::Error),
 }
@@ -86,6 +88,8 @@ pub(crate) struct VolumeStore {
     /// Held while a volume gets a size quota, so that two volumes never get the same quota project
     /// id.
     quota_lock: Mutex<()>,
+    /// The volumes whose damaged record has been logged.
+    logged_damage: Mutex<BTreeSet<String>>,
     pub(crate) generations: generations::Generations,
 }
 
@@ -132,6 +136,7 @@ impl VolumeStore {
             dir: dir.to_owned(),
             mounts: mounts.to_owned(),
             quota_lock: Mutex::default(),
+            logged_damage: Mutex::default(),
             generations: generations::Generations::default(),
         };
         for volume in store.list().into_iter().filter(|volume| volume.directory.is_none()) {
@@ -172,11 +177,9 @@ impl VolumeStore {
     pub(crate) fn get(&self, name: &str) -> Option<LocalVolume> {
         let bytes = fs::read(self.dir_of(name)?.join(RECORD)).ok()?;
         let damaged = |error: &_| {
-            tracing::error!(
-                volume = name,
-                error = with_causes(&error),
-                "ignored a volume: its record on disk is damaged, so create the volume again"
-            )
+            if self.logged_damage.lock().expect("no thread panics while holding the lock").insert(name.to_owned()) {
+                tracing::error!(volume = name, error = with_causes(&error), "ignored a volume: its record is damaged");
+            }
         };
         let record: LocalVolume = serde_json::from_slice(&bytes).inspect_err(damaged).ok()?;
         // If the directory is a copy, the record has the name of another volume.
@@ -192,13 +195,17 @@ impl VolumeStore {
         volumes
     }
 
-    /// Returns the names of the directories that have data, but whose record is missing or damaged.
-    pub(crate) fn list_damaged(&self, intact: &[LocalVolume]) -> BTreeSet<String> {
+    /// Returns the volumes whose record is missing or damaged, and for each whether the store has its data.
+    pub(crate) fn list_damaged(&self, intact: &[LocalVolume]) -> BTreeMap<String, bool> {
         let intact = BTreeSet::from_iter(intact.iter().map(|volume| &volume.name));
         let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-        let has_data = |name: &String| self.dir_of(name).is_some_and(|dir| dir.join(DATA).is_dir());
-        names.filter(|name| !intact.contains(name) && has_data(name) && self.get(name).is_none()).collect()
+        let damaged = |name: String| {
+            let dir = self.dir_of(&name)?;
+            let has_data = dir.join(DATA).is_dir();
+            ((has_data || dir.join(RECORD).exists()) && self.get(&name).is_none()).then_some((name, has_data))
+        };
+        names.filter(|name| !intact.contains(name)).filter_map(damaged).collect()
     }
 
     /// Creates a volume unless it exists. Returns whether it was created.
@@ -209,18 +216,32 @@ impl VolumeStore {
             let same = volume.options.is_empty() || volume.options == existing.options;
             return if same { Ok(false) } else { Err(VolumeError::Differs(volume.name.clone())) };
         }
+
+        // The directory may be that of a volume whose record is damaged. An empty one must not take the place of its data.
+        let had_data = dir.join(DATA).exists();
+        let had_other_data = !had_data && dir.join(RECORD).exists();
+        if had_other_data && !volume.has_device() && volume.directory.is_none() {
+            return Err(VolumeError::Damaged(volume.name.clone(), dir));
+        }
+        let failed = |cause| VolumeError::Disk(volume.name.clone(), cause);
+        if let Some(directory) = volume.directory.as_ref().filter(|_| had_other_data) {
+            directories::require_present(&volume.name, directory).map_err(failed)?;
+        }
+
         let make = || {
             self.require_free_directory(volume)?;
             disk::create_dir(&dir)?;
-            fs::create_dir_all(self.data_path(volume))?;
-            disk::write_whole(&dir.join(RECORD), &serde_json::to_vec(volume)?)
+            fs::create_dir_all(self.data_path(volume))
         };
-        make().map_err(|cause| VolumeError::Disk(volume.name.clone(), cause))?;
+        make().map_err(failed)?;
         if let Some(Err(reason)) = size.map(|bytes| self.limit(&dir.join(DATA), bytes)) {
-            // Remove the volume, because the requested size limit could not be set.
-            let _ = skep_host_files::removal::remove_tree(&dir);
+            if !had_data {
+                let _ = skep_host_files::removal::remove_tree(&dir);
+            }
             return Err(VolumeError::NoQuota(reason));
         }
+        let record = serde_json::to_vec(volume).map_err(io::Error::from);
+        record.and_then(|bytes| disk::write_whole(&dir.join(RECORD), &bytes)).map_err(failed)?;
         Ok(true)
     }
 
@@ -474,6 +495,28 @@ mod tests {
         assert_eq!(store.list().len(), 1);
         store.remove("data").unwrap().delete_files().unwrap();
         assert!(store.list().is_empty());
+    }
+
+    #[test]
+    fn volume_with_a_damaged_record_is_neither_deleted_nor_replaced_by_an_empty_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = VolumeStore::open(&dir.path().join("volumes"), &dir.path().join("mounts"));
+        let plain = |name: &str| LocalVolume { name: name.into(), ..LocalVolume::default() };
+        let own = LocalVolume { directory: Some(dir.path().join("own")), ..plain("own") };
+        for volume in [&plain("data"), &own] {
+            store.ensure(volume).unwrap();
+            fs::write(store.data_dir(&volume.name).join("file"), "rows").unwrap();
+            fs::write(store.dir.join(&volume.name).join(RECORD), "").unwrap();
+        }
+        assert_eq!(store.list_damaged(&[]), [("data".into(), true), ("own".into(), false)].into());
+
+        // Few file systems have quotas.
+        let _ = store.ensure(&LocalVolume { options: [("size".into(), "1m".into())].into(), ..plain("data") });
+        assert_matches!(store.ensure(&plain("own")), Err(VolumeError::Damaged(..)));
+        for volume in [&plain("data"), &own] {
+            store.ensure(volume).unwrap();
+            assert_eq!(fs::read_to_string(store.data_dir(&volume.name).join("file")).unwrap(), "rows");
+        }
     }
 
     #[test]

@@ -58,7 +58,10 @@ pub(super) fn next_change(
     // A volume that mounts a device is no copy, but it is deleted like one.
     let is_suitable = |it: &LocalVolume| !it.has_device() || order.state == CopyState::Deleted;
     let may_assign = is_new && volume.is_some_and(|it| is_suitable(it) && it.copy.and_then(state_of).is_none());
-    let has_lost_record = !order.is_unconfirmed && !is_aside && !is_deleted && inventory.damaged.contains(name);
+    let is_directory = order.state == CopyState::Current && matches!(order.origin, CopyOrigin::Directory(..));
+    let has_data = |&is_in_store: &bool| is_in_store != is_directory;
+    let has_lost_record =
+        !order.is_unconfirmed && !is_aside && !is_deleted && inventory.damaged.get(name).is_some_and(has_data);
     match order.state {
         // The generation next to the data still shows whether it is the latest.
         CopyState::Current | CopyState::Outdated | CopyState::Trashed if has_lost_record => Ok(Some(Change::Create)),
@@ -158,7 +161,13 @@ mod tests {
             (Current, false, aside(with_volume(Some(UNLISTED))), set_aside(UNLISTED)),
             (Current, false, aside(with_volume(None)), Err("in the way")),
             (Current, false, empty(), Err("is missing")),
-            (Current, false, CopyInventory { damaged: ["data".into()].into(), ..empty() }, Ok(Some(Change::Create))),
+            (
+                Current,
+                false,
+                CopyInventory { damaged: [("data".into(), true)].into(), ..empty() },
+                Ok(Some(Change::Create)),
+            ),
+            (Current, false, CopyInventory { damaged: [("data".into(), false)].into(), ..empty() }, Err("is missing")),
             (Current, false, with_volume(None), Err("is missing")),
             (Current, true, empty(), Ok(Some(Change::Create))),
             (Current, true, deleted(empty()), Err("was removed")),

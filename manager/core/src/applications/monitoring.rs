@@ -176,7 +176,7 @@ fn dependencies_up_since(tables: &Tables, service: &Service) -> Option<Timestamp
         };
         match live().filter_map(up_since).min() {
             Some(start) => since = since.max(start),
-            None if other.stopped || live().next().is_some() => return None,
+            None if other.stopped || other.spec.is_scaled_to_zero() || live().next().is_some() => return None,
             // It has finished, like a migration.
             None => {}
         }

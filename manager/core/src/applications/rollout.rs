@@ -472,9 +472,21 @@ fn record_result(
 fn with_way_back(tables: &Tables, application: &Application, number: u64, failure: ReleaseFailure) -> ReleaseFailure {
     let all = releases(tables, application);
     let good = all.iter().rposition(|earlier| earlier.number < number && earlier.state == ReleaseState::Succeeded);
-    let has_worked = |&index: &usize| match (&failure.service, all.get(index + 1)) {
-        (Some(name), Some(successor)) => !successor.failing_before.contains(name),
-        _ => true,
+    let has_worked = |&index: &usize| {
+        let Some(name) = &failure.service else { return true };
+        let code = |release: &Release| release.spec.service(name).map(|found| found.spec.task_template.clone());
+        // Each release has recorded whether the service was failing when it began, which only counts until its code changes.
+        for later in &all[index + 1..] {
+            if later.failing_before.contains(name) {
+                return false;
+            }
+            let is_undone =
+                matches!(&later.state, ReleaseState::Failed(failed) if failed.rollback == AutomaticRollback::Whole);
+            if !is_undone && code(later) != code(all[index]) {
+                break;
+            }
+        }
+        true
     };
     let last_working = good.filter(has_worked).filter(|_| failure.rollback != AutomaticRollback::Whole);
     ReleaseFailure { last_working: last_working.map(|index| all[index].number), ..failure }

@@ -700,13 +700,20 @@ fn monitoring_window_ends_and_blocks_no_other_release() {
 
 #[test]
 fn crashes_while_a_dependency_is_down_do_not_fail_a_release() {
-    let mut world = deployed();
-    let depends_on = vec![Dependency { service: "worker".into(), ..Dependency::default() }];
-    up(&mut world, vec![ServiceSpec { depends_on, ..service("api", "dies-after-8") }]);
-    let id = world.tables.services.by_name("worker").unwrap().id;
-    execute(&mut world, Command::StopService { id }).unwrap();
-    watch(&mut world, 100);
-    assert!(state(&world).starts_with("at 2; Succeeded Succeeded;"), "{}", state(&world));
+    for is_stopped in [true, false] {
+        let mut world = deployed();
+        let depends_on = vec![Dependency { service: "worker".into(), ..Dependency::default() }];
+        up(&mut world, vec![ServiceSpec { depends_on, ..service("api", "dies-after-8") }]);
+        let worker = world.tables.services.by_name("worker").unwrap().clone();
+        if is_stopped {
+            execute(&mut world, Command::StopService { id: worker.id }).unwrap();
+        } else {
+            let mode = ServiceMode::Replicated { replicas: 0 };
+            update(&mut world, ServiceSpec { mode, ..ServiceSpec::clone(&worker.spec) });
+        }
+        watch(&mut world, 100);
+        assert!(state(&world).starts_with("at 2; Succeeded Succeeded;"), "{}", state(&world));
+    }
 }
 
 #[test]

@@ -27,8 +27,8 @@ pub struct CopyInventory {
     /// The copies that were deleted or removed on purpose. Such a copy may still exist.
     pub tombstones: BTreeSet<CopyId>,
     pub generations: BTreeMap<CopyId, Generation>,
-    /// The names of the volumes that have data, but no readable record.
-    pub damaged: BTreeSet<String>,
+    /// The volumes that have no readable record, and for each whether the store has its data.
+    pub damaged: BTreeMap<String, bool>,
 }
 
 impl CopyInventory {
