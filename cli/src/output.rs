@@ -357,7 +357,7 @@ fn print_table(columns: &[(&str, &str)], rows: &[Value]) -> anyhow::Result<()> {
 /// Prints a table with aligned columns. Its first row has the titles.
 pub(crate) fn print_aligned(rows: &[Vec<String>]) -> anyhow::Result<()> {
     let table = if KEEPS_ALL_COLUMNS.load(Ordering::Relaxed) { Table::custom(rows) } else { Table::with_header(rows) };
-    lines(table.render(terminal_width()).iter().map(|line| log_text::only_colours(line)))
+    lines(table.escaped().render(terminal_width()).into_iter())
 }
 
 /// Makes tables keep all of their columns in a narrow terminal, if the command line has `--no-trunc`.

@@ -8,14 +8,14 @@ login = "Basic " + base64.b64encode(b"x-access-token:open-sesame").decode()
 
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
-        if self.headers["Authorization"] != login:
-            self.send_response(401)
-            self.send_header("WWW-Authenticate", 'Basic realm="git"')
-            self.send_header("Content-Length", "0")
-            return self.end_headers()
         if self.path.startswith("/old-name"):
             self.send_response(301)
             self.send_header("Location", self.path.replace("/old-name", "/shop", 1))
+            self.send_header("Content-Length", "0")
+            return self.end_headers()
+        if self.headers["Authorization"] != login:
+            self.send_response(401)
+            self.send_header("WWW-Authenticate", 'Basic realm="git"')
             self.send_header("Content-Length", "0")
             return self.end_headers()
         path, _, query = self.path.partition("?")

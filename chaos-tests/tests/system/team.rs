@@ -23,7 +23,7 @@ const FOR_DEPLOYERS: &str = "DELETE /applications/shop, POST /applications/shop/
     POST /services/create, DELETE /services/x, POST /services/x/update, \
     POST /services/x/run, POST /services/x/runs, POST /services/x/start, POST /services/x/stop, POST /one-offs/x/start, \
     GET /secrets, GET /secrets/x, DELETE /secrets/x, POST /secrets/create, POST /secrets/x/rotate, GET /configs, \
-    GET /configs/x, DELETE /configs/x, POST /configs/create, POST /images/load, POST /build, \
+    GET /configs/x, DELETE /configs/x, POST /configs/create, POST /configs/x/rotate, POST /images/load, POST /build, \
     POST /images/create, POST /build/agents, POST /applications/shop/seal, POST /git/x/check, POST /git/x/pause, \
     POST /git/x/resume, POST /git/x/retry, POST /previews/x/up, POST /previews/x/down";
 

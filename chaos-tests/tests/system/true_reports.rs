@@ -47,6 +47,8 @@ fn workers_that_the_kernel_kills_are_a_problem_for_scripts_and_for_prometheus() 
     shell.ok("eval \"$(skep why | sed -n \"s/.*'\\(skep node update.*\\) NODE'.*/\\1 n1/p\")\"; test ! -e pasted");
     shell.awaits("skep why", "No problems");
 
+    shell.ok("skep service create -d --name once --restart-condition none busybox true");
+    shell.awaits(&query("skep_service_desired_replicas"), r#"service="once"} => 0"#);
     shell.ok("skep service create -d --name waiting --constraint node.role==worker busybox true");
     shell.awaits(&query("ALERTS"), "SkepReplicasMissing");
 }

@@ -63,10 +63,15 @@ impl Table {
 
     fn new(mut titles: Vec<String>, rows: &[Vec<String>], has_header: bool) -> Self {
         let count = rows.iter().map(Vec::len).max().unwrap_or(0);
-        let escaped = |row: &Vec<String>| Vec::from_iter(row.iter().map(|cell| super::escape_controls(cell)));
-        let mut rows = Vec::from_iter(rows.iter().map(escaped));
+        let mut rows = rows.to_vec();
         rows.iter_mut().chain([&mut titles]).for_each(|row| row.resize(count, String::new()));
         Self { titles, rows, has_header, is_custom: false }
+    }
+
+    /// Escapes the control characters in all cells.
+    pub(super) fn escaped(mut self) -> Self {
+        self.rows.iter_mut().flatten().for_each(|cell| *cell = super::escape_controls(cell));
+        self
     }
 
     /// Returns the lines of the table. Without a `width`, each row is one line.
@@ -226,7 +231,7 @@ mod tests {
     #[test]
     fn cell_can_neither_start_a_line_nor_control_the_terminal() {
         let rows = [vec!["HOSTNAME".to_owned()], vec!["a\n\x1b[2J".to_owned()]];
-        assert_eq!(Table::with_header(&rows).render(None), ["HOSTNAME", r"a\n\u{1b}[2J"]);
+        assert_eq!(Table::with_header(&rows).escaped().render(None), ["HOSTNAME", r"a\n\u{1b}[2J"]);
     }
 
     /// Renders rows whose cells are separated by `|`, and compares the lines without their colours.

@@ -121,7 +121,7 @@ fn current(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Pr
             problems.push(
                 problem.about(ProblemSubject::AlertReceiver(receiver.id), ProblemKind::Other, title).with_remedy(
                     Remedy::run("Remove the receiver, and add it again without them", format!("skep alert rm {name}"))
-                        .or(Remedy::say("Repair the mailboxes: the next alert that reaches all ends this problem")),
+                        .or(Remedy::run("Repair the mailboxes, and test them", format!("skep alert test {name}"))),
                 ),
             );
         }

@@ -198,6 +198,12 @@ impl Watcher<'_> {
         let observations = self.of_cluster.get_or_insert_with(|| Observations::new(Instant::now().into_std()));
         observations.update(found, Instant::now().into_std());
         observations.undecided = problems::Undecided::find(tables, Timestamp::from_system(SystemTime::now()));
+        // A successful `alert test` ends the wait after permanent errors.
+        for receiver in tables.alert_receivers.iter().filter(|receiver| receiver.error.is_none()) {
+            if self.refusals.remove(&receiver.id).is_some() {
+                self.paused_until.remove(&receiver.id);
+            }
+        }
         let due = tables.alert_receivers.iter().filter(|receiver| !self.paused_until.contains_key(&receiver.id));
         self.logins.retain(|_, time| time.elapsed() < LOGIN_INTERVAL);
         let needs_login = |receiver: &AlertReceiver| {

@@ -64,12 +64,18 @@ pub(super) async fn remove(state: State, caller: Caller, Path(name): Path<String
     Ok(())
 }
 
-pub(super) async fn test(state: State, Path(name): Path<String>) -> Result<(), ApiError> {
+pub(super) async fn test(state: State, caller: Caller, Path(name): Path<String>) -> Result<(), ApiError> {
     let manager = state.swarm.manager().await?;
     let receiver = find(&*manager.read().await?, &name)?.clone();
-    let sent = Sender(manager).send(&receiver.spec, &Message::default()).await;
+    let sent = Sender(manager.clone()).send(&receiver.spec, &Message::default()).await;
     match sent {
-        Ok(refused) if refused.is_empty() => Ok(()),
+        Ok(refused) if refused.is_empty() => {
+            if receiver.error.is_some() || !receiver.refused_recipients.is_empty() {
+                let command = AlertCommand::ClearError { id: receiver.id };
+                manager.execute(caller.principal(), Command::Alerts { command }).await?;
+            }
+            Ok(())
+        }
         Ok(refused) => {
             Err(ApiError::unavailable(format!("only some recipients of {name} got it: {}", refused.join("; "))))
         }

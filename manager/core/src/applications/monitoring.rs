@@ -178,7 +178,8 @@ fn dependencies_up_since(tables: &Tables, service: &Service) -> Option<Timestamp
             Some(start) => since = since.max(start),
             None if other.stopped || other.spec.is_scaled_to_zero() || live().next().is_some() => return None,
             // It has finished, like a migration.
-            None => {}
+            None if tables.tasks_of_service(other.id).any(|task| task.status.state == TaskState::Complete) => {}
+            None => return None,
         }
     }
     Some(since)

@@ -21,8 +21,16 @@ const DELAYS: std::ops::RangeInclusive<Duration> = Duration::from_secs(1)..=Dura
 /// A command for the receivers of alerts.
 #[derive(Clone, Debug, PartialEq, Extensible)]
 pub enum AlertCommand {
-    Add { spec: ReceiverSpec },
-    Remove { id: AlertReceiverId },
+    Add {
+        spec: ReceiverSpec,
+    },
+    Remove {
+        id: AlertReceiverId,
+    },
+    /// Records that a test message has arrived.
+    ClearError {
+        id: AlertReceiverId,
+    },
 }
 
 /// Fills the transaction for a command. `id` becomes the ID of a new receiver.
@@ -56,6 +64,10 @@ pub(crate) fn execute(
         AlertCommand::Remove { id } => {
             let receiver = tables.alert_receivers.get(id).ok_or_else(|| ControlError::not_found("receiver", id))?;
             tx.delete(ObjectKey::AlertReceiver(id), receiver.meta.version);
+        }
+        AlertCommand::ClearError { id } => {
+            let receiver = tables.alert_receivers.get(id).ok_or_else(|| ControlError::not_found("receiver", id))?;
+            tx.update(AlertReceiver { error: None, refused_recipients: Vec::new(), ..AlertReceiver::clone(receiver) });
         }
     }
     Ok(Outcome::Done)

@@ -40,14 +40,15 @@ pub fn merge(tables: &Tables, problems: &mut Vec<Problem>) {
 /// The positions of the problems that can cause others.
 struct Causes<'a> {
     tables: &'a Tables,
+    problems: &'a [Problem],
     /// By the name of the node.
     lost_nodes: BTreeMap<String, usize>,
     failing_services: BTreeMap<ServiceId, usize>,
 }
 
 impl<'a> Causes<'a> {
-    fn new(tables: &'a Tables, problems: &[Problem]) -> Self {
-        let mut causes = Self { tables, lost_nodes: BTreeMap::new(), failing_services: BTreeMap::new() };
+    fn new(tables: &'a Tables, problems: &'a [Problem]) -> Self {
+        let mut causes = Self { tables, problems, lost_nodes: BTreeMap::new(), failing_services: BTreeMap::new() };
         for (index, problem) in problems.iter().enumerate() {
             match (&problem.key.subject, &problem.key.kind) {
                 (ProblemSubject::Node(_), ProblemKind::Down) => causes.lost_nodes.insert(problem.node.clone(), index),
@@ -79,12 +80,14 @@ impl<'a> Causes<'a> {
         }
     }
 
-    /// Returns the problem of a declared dependency that runs no task.
+    /// Returns the problem of a declared dependency that runs no task, or whose only task keeps failing.
     fn missing_dependency(&self, id: ServiceId) -> Option<usize> {
         let service = self.tables.services.get(id)?;
         service.spec.depends_on.iter().find_map(|dependency| {
             let other = self.tables.service_of(service.owner, &dependency.service)?;
-            self.failing_services.get(&other.id).copied().filter(|_| task_counts(self.tables, other).running == 0)
+            let index = *self.failing_services.get(&other.id)?;
+            let running = task_counts(self.tables, other).running;
+            (running == 0 || running == 1 && !self.problems[index].task.is_empty()).then_some(index)
         })
     }
 }
@@ -101,6 +104,7 @@ fn absorb(root: &mut Problem, effects: Vec<Problem>) {
         }
         let has_own_remedy = effect.key.subject == root.key.subject
             || matches!(effect.key.kind, ProblemKind::Copy(_) | ProblemKind::Rollback(_))
+            || matches!(effect.key.kind, ProblemKind::Tasks | ProblemKind::Update) && effect.task.is_empty()
             || !effect.node.is_empty();
         for step in effect.remedy.steps.into_iter().filter(|_| has_own_remedy) {
             let is_known = root.remedy.steps.iter().any(|known| known.commands == step.commands);

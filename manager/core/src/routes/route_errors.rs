@@ -74,6 +74,10 @@ impl RouteTraffic {
             // The proxy of a silent node may still answer the requests that the others do not see.
             return before.filter(|_| is_incomplete && latest.all < ERRORS_PER_MINUTE_MIN);
         }
+        // On a quiet route, the errors of an outage would count for five minutes after its end.
+        if minute.errors == 0 && minute.all >= ERRORS_PER_FIVE_MINUTES_MIN && !is_incomplete {
+            return None;
+        }
         let is_busy_and_bad = minute.errors >= ERRORS_PER_MINUTE_MIN && minute.percent() >= threshold;
         let is_quiet_and_bad = minute.errors > 0
             && five.errors >= ERRORS_PER_FIVE_MINUTES_MIN
@@ -150,6 +154,7 @@ mod tests {
             // A share just below the threshold; a recovery; no more visitors.
             ([(12, 300), (100, 1500), (0, 5000)], false, true),
             ([(1, 100), (300, 500), (0, 5000)], false, false),
+            ([(0, 6), (40, 50), (0, 100)], false, false),
             ([(0, 0), (9, 10), (0, 0)], false, true),
             ([(0, 0), (0, 0), (9, 10)], false, false),
         ] {

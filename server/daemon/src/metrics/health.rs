@@ -7,7 +7,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use skep_manager::Manager;
 use skep_manager_core::problems;
-use skep_model::Timestamp;
+use skep_model::{TaskState, Timestamp};
 
 type ByName = Family<[(&'static str, String); 1], Gauge>;
 
@@ -33,7 +33,10 @@ pub(super) async fn register(manager: &Manager, registry: &mut Registry) {
         let services = tables.services.iter().filter(|service| !service.removed && service.one_off.is_none());
         for service in services.filter(|service| !service.spec.mode.is_job()) {
             let counts = problems::task_counts(&tables, service);
-            set(&desired, "service", &service.spec.name, counts.desired);
+            // A task that has finished, like a migration, is not missing.
+            let has_finished = tables.tasks_of_service(service.id).any(|task| task.status.state == TaskState::Complete)
+                && problems::of_service(&tables, service, now).is_empty();
+            set(&desired, "service", &service.spec.name, if has_finished { counts.running } else { counts.desired });
             set(&running, "service", &service.spec.name, counts.running);
         }
         for volume in skep_api::managed_volumes::describe_volumes(&tables).volumes {

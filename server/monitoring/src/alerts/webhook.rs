@@ -85,7 +85,7 @@ async fn refusal(mut response: Response, url: &Url) -> SendError {
     let may_pass = [StatusCode::REQUEST_TIMEOUT, StatusCode::TOO_MANY_REQUESTS].contains(&status);
     SendError {
         reason: format!("the receiver answers with status {status}{own_message}"),
-        is_permanent: status.is_client_error() && !may_pass,
+        is_permanent: status.is_redirection() || status.is_client_error() && !may_pass,
     }
 }
 

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use skep_model::certificate::{AcmeAccount, Attempt, Order, PrivateCa, TicketKey};
-use skep_model::dns::DnsControl;
+use skep_model::dns::{DnsControl, DnsProvider};
 use skep_model::route::is_private_name;
 use skep_model::{
     Certificate, CertificateId, ClusterId, Meta, Node, NodeId, NodeState, ObjectKey, RouteSettings, SecretBytes,
@@ -266,7 +266,11 @@ impl Planner<'_> {
             DnsControl::Unknown | DnsControl::NoZone => false,
             DnsControl::Managed | DnsControl::Foreign | DnsControl::Alias(_) if host.starts_with("*.") => true,
             DnsControl::Managed => name.error.is_none() && is_first_choice,
-            DnsControl::Foreign | DnsControl::Alias(_) => name.error.is_none() && !is_first_choice,
+            // At other providers, the challenge's record would hide a user's wildcard from the name.
+            DnsControl::Foreign | DnsControl::Alias(_) => {
+                let provider = self.settings.dns.as_ref().map(|dns| &dns.provider);
+                matches!(provider, Some(DnsProvider::Cloudflare { .. })) && name.error.is_none() && !is_first_choice
+            }
         }
     }
 
