@@ -198,7 +198,7 @@ impl CopyKeeper {
                 _ = outcomes.changed() => {}
                 () = tokio::time::sleep_until(report_at.unwrap_or_else(Instant::now).into()), if report_at.is_some() => {
                     on_wait(first);
-                    // No event tells of a record that was damaged on the disk, so compare the orders with it again.
+                    // Damage to a volume's record raises no event, so wake `follow_orders` to check the disk again.
                     self.busy.send_modify(|_| {});
                     report_at = None;
                 }

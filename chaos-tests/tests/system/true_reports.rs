@@ -1,4 +1,4 @@
-//! Tests that commands, metrics and the history say what is true, also when the news is bad.
+//! Tests that commands, metrics and the history report failures accurately.
 
 use skep_chaos_tests::{Host, TestCluster, has_program, require_root};
 

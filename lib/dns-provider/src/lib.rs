@@ -35,7 +35,7 @@ use crate::script::Script;
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The time limit for a change at Hetzner, which includes waiting for a job in its queue.
 const HETZNER_CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The time for which a list of zones is used again. The loss of a node changes all names at once.
+/// How long the zone list is cached. Losing a node updates all names at once, and each needs its zone.
 const ZONES_LIFETIME: Duration = Duration::from_secs(60);
 
 /// A provider and its credentials. An `endpoint` replaces the URL of the provider's API.

@@ -78,8 +78,8 @@ impl Supply {
         self.free < self.floor()
     }
 
-    /// Returns the amount at which a build that starts now must stop. It leaves twice the [`floor`](Self::floor). If less
-    /// is free, it may use half of what is above the floor, so that a small fix can still be built.
+    /// Returns the free space at which a new build is stopped: normally twice the [`floor`](Self::floor). On a fuller
+    /// disk, the build may use half of the space above the floor, so that a small fix can still be built.
     #[must_use]
     pub fn floor_for_build(self) -> u64 {
         self.free.midpoint(self.floor()).clamp(self.floor(), 2 * self.floor())

@@ -34,7 +34,7 @@ const LOGIN_INTERVAL: Duration = Duration::from_hours(24);
 /// The recipients that were refused although others got a message, each with the reason.
 pub type SendResult = Result<Vec<String>, SendError>;
 
-/// The reason why nobody got a message.
+/// A failure to deliver a message to any recipient.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SendError {
     /// Never contains the receiver's URL.

@@ -98,7 +98,7 @@ fn absorb(root: &mut Problem, effects: Vec<Problem>) {
     let mut details = Vec::new();
     for effect in effects {
         lines.push(format!("also, {effect}"));
-        // These tell how to get the data or the earlier release back.
+        // Keep their evidence: it explains how to recover the data or the earlier release.
         if matches!(effect.key.kind, ProblemKind::Copy(_) | ProblemKind::Rollback(_)) {
             details.extend(effect.evidence);
         }

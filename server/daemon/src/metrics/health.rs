@@ -1,4 +1,4 @@
-//! The metrics from which a monitor can tell whether the cluster works: replicas, problems and backups.
+//! Exports cluster health metrics: replica counts, the number of problems, and backup ages.
 
 use std::time::SystemTime;
 
