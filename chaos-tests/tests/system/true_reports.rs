@@ -132,3 +132,61 @@ fn volume_whose_record_is_damaged_keeps_its_data() {
     shell.awaits("skep exec db cat /data/rows", "order");
     shell.awaits("skep why", "No problems");
 }
+
+/// An application whose `api` only runs while the volume has no file `broken`, and while its secret is not `wrong`.
+const FRAGILE: &str = r#"
+x-quick: &quick {image: busybox, init: true, restart: always, deploy: {update_config: {monitor: 1s}}}
+services:
+  api:
+    <<: *quick
+    command: [sh, -c, "while ! test -e /data/broken && ! grep -q wrong /run/secrets/key; do sleep 0.1; done; exit 1"]
+    environment: {VERSION: "${API:-1}"}
+    volumes: ["data:/data"]
+    secrets: [key]
+  web: {<<: *quick, command: sleep 999, environment: {VERSION: "${WEB:-1}"}}
+  worker: {<<: *quick, command: [sh, -c, "while ! test -e /data/broken; do sleep 0.1; done; exit 2"], volumes: ["data:/data:ro"], depends_on: [api]}
+volumes: {data: {}}
+secrets: {key: {external: true}}
+"#;
+
+fn fragile(host: &Host) -> skep_chaos_tests::Terminal<'_> {
+    let shell = terminal(host);
+    shell.write("compose.yaml", FRAGILE);
+    shell.ok("echo right | skep secret create key -; skep up");
+    shell
+}
+
+#[test]
+fn rotation_that_was_rolled_back_stays_a_problem_until_the_next_one() {
+    require_root!();
+    let cluster = single_host();
+    let shell = fragile(cluster.host(1));
+    shell.fails("echo wrong | skep secret rotate key -", "its name stands for the new one");
+    shell.awaits("skep why", "run 'skep secret rotate key' before the next deployment");
+    shell.ok("echo better | skep secret rotate key -; skep up");
+    shell.awaits("skep why", "No problems");
+}
+
+#[test]
+fn why_names_a_dependency_that_fails_or_is_stopped() {
+    require_root!();
+    let cluster = single_host();
+    let shell = fragile(cluster.host(1));
+    shell.prints("skep stop api; skep why worker", "shop_worker depends on shop_api, which is stopped");
+    shell.ok("skep start api; touch ../data/volumes/shop_data/_data/broken");
+    shell.awaits("skep why worker", "also, service shop_worker");
+}
+
+#[test]
+fn unchanged_service_with_an_older_fault_does_not_fail_the_release_of_another() {
+    require_root!();
+    let cluster = single_host();
+    let shell = terminal(cluster.host(1));
+    let without_worker = Vec::from_iter(FRAGILE.lines().filter(|line| !line.contains("worker"))).join("\n");
+    shell.write("compose.yaml", &without_worker);
+    shell.ok("echo right | skep secret create key -; skep up; touch ../data/volumes/shop_data/_data/broken");
+    shell.awaits("skep releases", "failed");
+    shell.fails("export API=2; skep up", "already failing");
+    shell.ok("export API=2 WEB=2; skep up");
+    shell.fails("export API=2 WEB=2; skep up", "shop_api");
+}

@@ -48,6 +48,7 @@ fn volume(number: u32) -> LocalVolume {
         anonymous: false,
         copy: None,
         directory: None,
+        replaces_record: false,
         options: BTreeMap::new(),
     }
 }

@@ -41,6 +41,9 @@ pub struct LocalVolume {
     /// The user's directory that has the data. The engine only deletes and renames its record, never these files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub directory: Option<PathBuf>,
+    /// Whether this record has replaced a damaged one. The data is older than the record, and may be a cluster's copy.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replaces_record: bool,
 }
 
 impl LocalVolume {
@@ -219,6 +222,8 @@ impl VolumeStore {
 
         // The directory may be that of a volume whose record is damaged. An empty one must not take the place of its data.
         let had_data = dir.join(DATA).exists();
+        let is_plain = volume.copy.is_none() && volume.directory.is_none() && !volume.has_device();
+        let replaces_record = is_plain && is_empty(&dir.join(DATA)).is_ok_and(|is_empty| !is_empty);
         let had_other_data = !had_data && dir.join(RECORD).exists();
         if had_other_data && !volume.has_device() && volume.directory.is_none() {
             return Err(VolumeError::Damaged(volume.name.clone(), dir));
@@ -240,7 +245,7 @@ impl VolumeStore {
             }
             return Err(VolumeError::NoQuota(reason));
         }
-        let record = serde_json::to_vec(volume).map_err(io::Error::from);
+        let record = serde_json::to_vec(&LocalVolume { replaces_record, ..volume.clone() }).map_err(io::Error::from);
         record.and_then(|bytes| disk::write_whole(&dir.join(RECORD), &bytes)).map_err(failed)?;
         Ok(true)
     }
@@ -517,6 +522,7 @@ mod tests {
             store.ensure(volume).unwrap();
             assert_eq!(fs::read_to_string(store.data_dir(&volume.name).join("file")).unwrap(), "rows");
         }
+        assert!(store.get("data").unwrap().replaces_record);
     }
 
     #[test]

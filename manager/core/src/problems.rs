@@ -45,8 +45,10 @@ pub use effect::{Effect, effect, sort};
 pub(crate) use failures::of_failed_task;
 pub use failures::{interruption_note, restart_note};
 pub use nodes::{network_problems, single_point_of_failure};
-pub use outages::merge;
-pub use services::{TaskCounts, exclusive_warning, idle_note, of_service, task_counts, waiting_reason};
+pub use outages::{causes_of, merge};
+pub use services::{
+    TaskCounts, dependency_note, exclusive_warning, idle_note, of_service, task_counts, waiting_reason,
+};
 pub use sockets::socket_warning;
 pub use undecided::Undecided;
 

@@ -457,6 +457,9 @@ pub struct RouteErrors {
     /// The recent share, and that in the hour before `since`.
     pub percent: u8,
     pub usual_percent: u8,
+    /// Whether the service has been without a running task. That outage then explains the errors.
+    #[added]
+    pub is_from_outage: bool,
 }
 
 #[cfg(test)]

@@ -96,7 +96,7 @@ pub async fn send(receiver: &ReceiverSpec, cluster: &str, message: &Message) -> 
     let text = text::Text::new(cluster, message);
     if receiver.format == AlertFormat::Email {
         let receiver = receiver.clone();
-        let sending = tokio::task::spawn_blocking(move || mail::send(&receiver, url, text));
+        let sending = tokio::task::spawn_blocking(move || mail::send(&receiver, url, text, mail::RETRY_DELAYS));
         return sending.await.map_err(|error| error.to_string())?;
     }
     webhook::send(receiver.format, &url, &text, cluster, message).await.map(|()| Vec::new())

@@ -84,6 +84,7 @@ fn service_notes<'a>(tables: &Tables, services: impl Iterator<Item = &'a Arc<Ser
             problems::interruption_note(tables, service, now()),
             problems::restart_note(tables, service, now()),
             problems::idle_note(service),
+            problems::dependency_note(tables, service),
             problems::socket_warning(tables, service.owner, &service.spec),
             skep_manager_core::managed_volumes::pause_note(tables, service),
         ]
@@ -219,10 +220,11 @@ fn describe_node(tables: &Tables, node: &Node) -> String {
     format!("node {name} is {state}, has the availability {availability}, and has {tasks}")
 }
 
-/// Returns the problems of a service. `all` are those of the cluster, which leave out the tasks of previews.
+/// Returns the problems of a service, and their causes. `all` are those of the cluster, which leave out the tasks of previews.
 #[must_use]
 pub fn of_service(tables: &Tables, all: &[Problem], service: &Service) -> Vec<Problem> {
     let mut problems = of_services(all, |name| name == service.spec.name);
+    problems.extend(problems::causes_of(tables, all, &problems));
     if tables.is_temporary(service.owner) {
         problems.extend(problems::of_service(tables, service, now()));
     }

@@ -60,11 +60,15 @@ pub(super) fn next_change(
     let may_assign = is_new && volume.is_some_and(|it| is_suitable(it) && it.copy.and_then(state_of).is_none());
     let is_directory = order.state == CopyState::Current && matches!(order.origin, CopyOrigin::Directory(..));
     let has_data = |&is_in_store: &bool| is_in_store != is_directory;
-    let has_lost_record =
-        !order.is_unconfirmed && !is_aside && !is_deleted && inventory.damaged.get(name).is_some_and(has_data);
+    let is_expected = !order.is_unconfirmed && !is_aside && !is_deleted;
+    let has_lost_record = is_expected && inventory.damaged.get(name).is_some_and(has_data);
+    // A user has run `volume create` before the node could repair the record.
+    let has_new_record =
+        is_expected && !is_directory && volume.is_some_and(|it| it.replaces_record && it.copy.is_none());
     match order.state {
         // The generation next to the data still shows whether it is the latest.
         CopyState::Current | CopyState::Outdated | CopyState::Trashed if has_lost_record => Ok(Some(Change::Create)),
+        CopyState::Current | CopyState::Outdated | CopyState::Trashed if has_new_record => Ok(Some(Change::Assign)),
         CopyState::Current | CopyState::Outdated | CopyState::Trashed | CopyState::Deleted if may_assign => {
             Ok(Some(Change::Assign))
         }
@@ -154,7 +158,10 @@ mod tests {
         let aside = |inventory| CopyInventory { set_aside: [OWN].into(), ..inventory };
         let deleted = |inventory| CopyInventory { tombstones: [OWN].into(), ..inventory };
         let set_aside = |copy| Ok(Some(Change::SetAside { volume: "data".into(), copy }));
+        let mut created_again = with_volume(None);
+        created_again.volumes[0].replaces_record = true;
         let cases = [
+            (Current, false, created_again, Ok(Some(Change::Assign))),
             (Current, false, with_volume(Some(OWN)), Ok(None)),
             (Current, false, deleted(with_volume(Some(OWN))), Ok(None)),
             (Current, false, aside(empty()), Ok(Some(Change::PutInPlace))),

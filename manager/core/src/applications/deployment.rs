@@ -216,6 +216,7 @@ fn release_changes(
     let watched = &mut new.services;
     let version = if is_released && watched.is_empty() { Version::Same } else { Version::New };
     let names = spec.services.iter().map(|service| &service.spec.name);
+    let changed = watched.clone();
     restart_stalled(draft, spec, version, watched)?;
     if state != Some(&ReleaseState::Succeeded) {
         watched.extend(names.cloned());
@@ -225,6 +226,9 @@ fn release_changes(
         if watched.is_empty() {
             return Ok(());
         }
+    }
+    if let Some(current) = current.filter(|_| !changed.is_empty()) {
+        watched.retain(|name| changed.contains(name) || !has_older_fault(tables, current, name, draft.now()));
     }
 
     if !deployment.force {
@@ -238,6 +242,14 @@ fn release_changes(
         }
     }
     start_release(draft, application, new, &deployment.options)
+}
+
+/// Returns whether a service has failed, and no release that has yet to succeed is to blame for that.
+fn has_older_fault(tables: &Tables, current: &Release, name: &str, now: Timestamp) -> bool {
+    let Some(service) = tables.services.by_name(name) else { return false };
+    let is_older = current.state == ReleaseState::Succeeded || current.failing_before.contains(name);
+    let has_failed = readiness_of(tables, service, now) == Readiness::Failed;
+    is_older && has_failed && !service.spec.mode.is_job()
 }
 
 /// Returns whether a deployment has a job whose work a restore has undone, and forgets those jobs.

@@ -15,6 +15,7 @@ use skep_tables::Tables;
 use super::deployment::{NewRelease, start_release};
 use super::request::RolloutOptions;
 use super::services::{self, Direction};
+use super::versions;
 use crate::access::confinement;
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
@@ -251,6 +252,10 @@ impl FailedRelease<'_> {
             find_risks(draft, application, &running, &next).into_iter().partition(is_undone);
         require_no_risk(&others)?;
         let mut notes = Vec::from_iter(undone.into_iter().map(|risk| risk.description));
+
+        if let Some(released) = released {
+            notes.extend(versions::describe_unused_values(draft.base(), released, &fallback.spec));
+        }
 
         for name in &fallback.stopped {
             let found = draft.tables().service_of(application.owner(), name);

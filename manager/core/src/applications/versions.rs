@@ -3,12 +3,13 @@
 //! Their content is immutable, so a new version is a new object. It takes over the name, and the old
 //! version gets a number: `key` becomes `key.1`. Services and releases refer to a version by its id.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_model::application::ApplicationSpec;
+use skep_model::application::{ApplicationSpec, ReleaseReason};
 use skep_model::owner::Author;
 use skep_model::route::Route;
-use skep_model::{Config, ConfigId, ConfigSpec, Object, Owner, Secret, SecretId, SecretSpec};
+use skep_model::{Config, ConfigId, ConfigSpec, Object, Owner, Release, Secret, SecretId, SecretSpec};
 use skep_tables::{Table, Tables};
 
 use crate::access::ownership::{check_no_collision, set_label};
@@ -171,6 +172,32 @@ pub(super) fn delete_unused(draft: &mut Draft<'_>, owner: Owner, deleted: &Appli
             drop(draft.change(|tables, tx| payload::remove_config(tables, tx, id, false)));
         }
     }
+}
+
+/// Returns sentences about the rotations that the rollback of `failed` to `restored` takes back. Their values keep the
+/// names: other services may work with them, and the earlier value of a secret may have leaked.
+pub(super) fn describe_unused_values(tables: &Tables, failed: &Release, restored: &ApplicationSpec) -> Vec<String> {
+    let is_rotation = matches!(failed.reason, ReleaseReason::SecretRotation(_));
+    let mut rotated = BTreeSet::new();
+    for id in secrets_of(&failed.spec).filter(|&id| secrets_of(restored).all(|used| used != id)) {
+        let Some(new) = tables.secrets.get(id).filter(|new| new.is_external || is_rotation) else { continue };
+        if secrets_of(restored).filter_map(|used| tables.secrets.get(used)).any(|old| old.series == new.series) {
+            rotated.insert((Secret::KIND, &new.series));
+        }
+    }
+    for id in configs_of(&failed.spec).filter(|&id| configs_of(restored).all(|used| used != id)) {
+        let Some(new) = tables.configs.get(id).filter(|new| new.is_external) else { continue };
+        if configs_of(restored).filter_map(|used| tables.configs.get(used)).any(|old| old.series == new.series) {
+            rotated.insert((Config::KIND, &new.series));
+        }
+    }
+    let describe = |(kind, name)| {
+        format!(
+            "The services have the earlier value of {kind} {name} again, but its name stands for the new one. If that \
+             value is wrong, run 'skep {kind} rotate {name}' before the next deployment."
+        )
+    };
+    rotated.into_iter().map(describe).collect()
 }
 
 fn secrets_of(spec: &ApplicationSpec) -> impl Iterator<Item = SecretId> {

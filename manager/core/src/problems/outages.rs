@@ -2,7 +2,7 @@
 //!
 //! Only recorded links count: the node of a task or a copy, the service of a route or a failed release, and `depends_on`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use skep_model::ServiceId;
 use skep_model::application::ReleaseState;
@@ -35,6 +35,17 @@ pub fn merge(tables: &Tables, problems: &mut Vec<Problem>) {
     }
     let mut is_effect = is_effect.into_iter();
     problems.retain(|_| is_effect.next() == Some(false));
+}
+
+/// Returns the problems among `all` from which those in `effects` follow, and that `effects` lacks.
+#[must_use]
+pub fn causes_of(tables: &Tables, all: &[Problem], effects: &[Problem]) -> Vec<Problem> {
+    let causes = Causes::new(tables, all);
+    let mut found = BTreeSet::new();
+    for effect in effects {
+        found.extend(std::iter::successors(causes.of(effect), |&cause| causes.of(&all[cause])).take(CHAIN_LEN_MAX));
+    }
+    found.into_iter().map(|index| &all[index]).filter(|cause| !effects.contains(cause)).cloned().collect()
 }
 
 /// The positions of the problems that can cause others.

@@ -214,6 +214,17 @@ pub fn idle_note(service: &Service) -> Option<String> {
     Some(format!("service {} {state}, so no task answers {address}", service.spec.name))
 }
 
+/// Returns a note if a service should run, and a user has turned off a service in its `depends_on`.
+#[must_use]
+pub fn dependency_note(tables: &Tables, service: &Service) -> Option<String> {
+    let is_off = |service: &Service| service.stopped || service.spec.is_scaled_to_zero();
+    let names = service.spec.depends_on.iter().map(|dependency| &dependency.service);
+    let mut dependencies = names.filter_map(|name| tables.service_of(service.owner, name));
+    let other = dependencies.find(|other| !other.spec.mode.is_job() && is_off(other)).filter(|_| !is_off(service))?;
+    let state = if other.stopped { "is stopped" } else { "has 0 replicas" };
+    Some(format!("service {} depends on {}, which {state}", service.spec.name, other.spec.name))
+}
+
 /// Returns the reason if tasks run, but all of them fail their readiness check.
 fn without_ready_task(tables: &Tables, service: &Service, tasks: &[&Task]) -> Option<Problem> {
     let is_up = |task: &Task| node_of(tables, task).is_some_and(|node| !node.is_down_for(task.id));

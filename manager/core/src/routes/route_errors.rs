@@ -3,13 +3,14 @@
 //! The counts stay on the nodes. The store only has the decision, in [`Service::failing_routes`].
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
 use skep_model::remedy::Remedy;
 use skep_model::route::RouteErrors;
-use skep_model::{Service, Timestamp};
+use skep_model::{NodeState, Service, Timestamp};
 use skep_tables::{Tables, Transaction};
 
 use crate::outcome::Outcome;
@@ -25,6 +26,8 @@ const ERRORS_PER_FIVE_MINUTES_MIN: u64 = 5;
 const QUIET_THRESHOLD_MIN: u64 = 20;
 /// The change of the share that is stored. Each change is an entry in Raft's log.
 const PERCENT_STEP: u8 = 10;
+/// The time after which [`RouteTraffic::last_minute`] has no request from before.
+const MINUTE_WITH_MARGIN: Duration = Duration::from_secs(75);
 
 /// The responses of a route in some period.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
@@ -82,7 +85,12 @@ impl RouteTraffic {
         let is_quiet_and_bad = minute.errors > 0
             && five.errors >= ERRORS_PER_FIVE_MINUTES_MIN
             && five.percent() >= threshold.max(QUIET_THRESHOLD_MIN);
-        let new = RouteErrors { since: now, percent: latest.percent() as u8, usual_percent: usual as u8 };
+        let new = RouteErrors {
+            since: now,
+            percent: latest.percent() as u8,
+            usual_percent: usual as u8,
+            is_from_outage: false,
+        };
         match before {
             Some(old) if old.percent.abs_diff(new.percent) >= PERCENT_STEP => {
                 Some(RouteErrors { since: old.since, ..new })
@@ -91,6 +99,32 @@ impl RouteTraffic {
             None => (is_busy_and_bad || is_quiet_and_bad).then_some(new),
         }
     }
+
+    /// Like [`Self::judge`], but the errors of an outage end with it. `up_for` is `None` while no task runs.
+    fn judge_with_outage(
+        self,
+        before: Option<RouteErrors>,
+        up_for: Option<Duration>,
+        now: Timestamp,
+    ) -> Option<RouteErrors> {
+        let Some(up_for) = up_for else {
+            return self.judge(before, now).map(|errors| RouteErrors { is_from_outage: true, ..errors });
+        };
+        match before.filter(|errors| errors.is_from_outage) {
+            Some(_) if up_for < MINUTE_WITH_MARGIN => before,
+            Some(_) => Self { last_five_minutes: self.last_minute, ..self }.judge(None, now),
+            None => self.judge(before, now),
+        }
+    }
+}
+
+/// Returns the time for which a service has had a running task.
+fn up_for(tables: &Tables, service: &Service, now: Timestamp) -> Option<Duration> {
+    let starts = tables.tasks_of_service(service.id).filter_map(|task| {
+        let node = tables.nodes.get(task.node_id?).filter(|node| node.status.state == NodeState::Ready)?;
+        Some(task.up_since()?.max(node.status.since))
+    });
+    starts.min().map(|start| now.since(start))
 }
 
 /// Updates the failing routes of all services. `traffic` has the sums of all nodes, by `HOST[/PATH]`.
@@ -99,7 +133,9 @@ pub(crate) fn observe(tables: &Tables, tx: &mut Transaction, traffic: &BTreeMap<
         let mut failing = BTreeMap::new();
         for address in service.served_routes().filter(|_| !service.stopped).map(|route| route.address()) {
             let before = service.failing_routes.get(&address).copied();
-            if let Some(errors) = traffic.get(&address).and_then(|traffic| traffic.judge(before, tx.at)) {
+            let judge =
+                |traffic: &RouteTraffic| traffic.judge_with_outage(before, up_for(tables, service, tx.at), tx.at);
+            if let Some(errors) = traffic.get(&address).and_then(judge) {
                 failing.insert(address, errors);
             }
         }
@@ -115,7 +151,9 @@ pub(crate) fn problems(tables: &Tables) -> Vec<Problem> {
     let mut problems = Vec::new();
     for (service, route) in routes::all(tables).filter(|(service, _)| !service.failing_routes.is_empty()) {
         let address = route.address();
-        let Some(errors) = service.failing_routes.get(&address) else { continue };
+        let Some(errors) = service.failing_routes.get(&address).filter(|errors| !errors.is_from_outage) else {
+            continue;
+        };
         let name = &service.spec.name;
         let host = &route.host;
         let problem = Problem {
@@ -143,7 +181,8 @@ mod tests {
 
     #[test]
     fn only_a_clear_rise_begins_a_problem_and_only_a_clear_fall_ends_it() {
-        let open = RouteErrors { since: Timestamp::from_nanos(1), percent: 30, usual_percent: 0 };
+        let open =
+            RouteErrors { since: Timestamp::from_nanos(1), percent: 30, usual_percent: 0, is_from_outage: false };
         for (counts, begins, lasts) in [
             ([(30, 100), (30, 500), (0, 5000)], true, true),
             ([(2, 3), (6, 12), (0, 100)], true, true),
@@ -166,5 +205,18 @@ mod tests {
         let judge = |traffic: RouteTraffic| traffic.judge(Some(open), Timestamp::from_nanos(2)).map(|it| it.percent);
         assert_eq!(judge(RouteTraffic { is_incomplete: true, ..RouteTraffic::default() }), Some(30));
         assert_eq!(judge(traffic([(99, 100), (150, 500), (0, 0)])), Some(99));
+    }
+
+    #[test]
+    fn errors_of_an_outage_are_no_problem_after_its_end() {
+        let now = Timestamp::from_nanos(2);
+        let failing = traffic([(6, 6), (9, 10), (0, 100)]);
+        let during = failing.judge_with_outage(None, None, now);
+        assert!(during.unwrap().is_from_outage);
+        assert_eq!(failing.judge_with_outage(during, Some(Duration::from_secs(30)), now), during);
+
+        let later = Some(MINUTE_WITH_MARGIN);
+        assert_eq!(traffic([(0, 1), (9, 11), (0, 100)]).judge_with_outage(during, later, now), None);
+        assert!(!failing.judge_with_outage(during, later, now).unwrap().is_from_outage);
     }
 }

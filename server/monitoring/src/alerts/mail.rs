@@ -16,6 +16,9 @@ use skep_model::with_causes;
 use super::text::Text;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// The delays before further attempts for a recipient who is refused for the moment, as greylisting does.
+pub(super) const RETRY_DELAYS: &[Duration] =
+    &[Duration::from_secs(30), Duration::from_mins(5), Duration::from_mins(15), Duration::from_mins(40)];
 
 pub(super) fn mailbox(address: &str) -> Result<Mailbox, String> {
     address.parse().map_err(|_| format!("invalid e-mail address {address:?}"))
@@ -46,8 +49,8 @@ pub(super) fn log_in(server: &SmtpTransport) -> Result<(), SendError> {
     server.test_connection().map(drop).map_err(|error| failed(&error))
 }
 
-/// Blocks.
-pub(super) fn send(receiver: &ReceiverSpec, url: Url, text: Text) -> SendResult {
+/// Blocks. If only some recipients are refused for the moment, a thread tries again after each of the `retry_delays`.
+pub(super) fn send(receiver: &ReceiverSpec, url: Url, text: Text, retry_delays: &'static [Duration]) -> SendResult {
     let from = mailbox(&receiver.from)?;
     let mut mail = lettre::Message::builder().from(from.clone()).subject(text.title).header(ContentType::TEXT_PLAIN);
     for address in &receiver.to {
@@ -66,14 +69,35 @@ pub(super) fn send(receiver: &ReceiverSpec, url: Url, text: Text) -> SendResult 
     }
 
     // The library gives the whole mail up if the server refuses one recipient.
+    let content = mail.formatted();
     let mut refused = Vec::new();
+    let mut postponed = Vec::new();
     for recipient in recipients {
         let envelope = Envelope::new(Some(from.email.clone()), vec![recipient.clone()]);
-        if let Err(error) = server.send_raw(&envelope.map_err(|error| error.to_string())?, &mail.formatted()) {
+        let envelope = envelope.map_err(|error| error.to_string())?;
+        if let Err(error) = server.send_raw(&envelope, &content) {
             refused.push(format!("the mail server refuses {recipient}: {:.200}", error.to_string()));
+            postponed.extend((!error.is_permanent()).then_some(envelope));
         }
     }
-    if refused.len() == recipients.len() { Err(failed(&error)) } else { Ok(refused) }
+    if refused.len() == recipients.len() {
+        return Err(failed(&error));
+    }
+
+    // To repeat the whole message would flood the other recipients.
+    if !postponed.is_empty() {
+        std::thread::spawn(move || {
+            for &delay in retry_delays {
+                std::thread::sleep(delay);
+                postponed
+                    .retain(|envelope| server.send_raw(envelope, &content).is_err_and(|error| !error.is_permanent()));
+                if postponed.is_empty() {
+                    break;
+                }
+            }
+        });
+    }
+    Ok(refused)
 }
 
 #[cfg(test)]
@@ -86,8 +110,9 @@ mod tests {
 
     use super::*;
 
-    /// Serves one connection like Google's relay, and reports the recipients of each mail. It does not know carl.
-    fn serve(connection: &TcpStream, delivered: &mpsc::Sender<String>) {
+    /// Serves one connection like Google's relay, and reports the recipients of each mail. It does not know carl, and
+    /// refuses grace until `refusals` is used up.
+    fn serve(connection: &TcpStream, delivered: &mpsc::Sender<String>, refusals: &mut u32) {
         let say = |text: &str| drop(write!(&mut &*connection, "{text}\r\n"));
         let mut lines = BufReader::new(connection).lines().map_while(Result::ok);
         let mut recipients = Vec::new();
@@ -102,6 +127,10 @@ mod tests {
                 "AUTH" if line.ends_with("AGFubgByaWdodA==") => say("235 2.7.0 Accepted"),
                 "AUTH" => say("535 5.7.8 Username and Password not accepted"),
                 "RCPT" if line.contains("carl") => say("550 5.1.1 User unknown"),
+                "RCPT" if line.contains("grace") && *refusals > 0 => {
+                    *refusals -= 1;
+                    say("450 4.2.0 Greylisted");
+                }
                 "RCPT" => {
                     recipients.push(line.replace("RCPT TO:", ""));
                     say("250 ok");
@@ -123,16 +152,19 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("smtp://ann:{password}@{}?tls=off", listener.local_addr().unwrap()).parse().unwrap();
         let (sender, delivered) = mpsc::channel();
-        std::thread::spawn(move || listener.incoming().flatten().for_each(|connection| serve(&connection, &sender)));
+        let mut refusals = 3;
+        std::thread::spawn(move || {
+            listener.incoming().flatten().for_each(|connection| serve(&connection, &sender, &mut refusals));
+        });
         (url, delivered)
     }
 
     /// Returns the result, and the recipients that got the mail.
-    fn send_to(names: &[&str]) -> (SendResult, Vec<String>) {
+    fn send_to(names: &[&str]) -> (SendResult, mpsc::Receiver<String>) {
         let (url, delivered) = start("right");
         let to = names.iter().map(|name| format!("{name}@shop.test")).collect();
         let receiver = ReceiverSpec { from: "skep@shop.test".into(), to, ..ReceiverSpec::default() };
-        (send(&receiver, url, Text::new("shop", &Message::default())), delivered.try_iter().collect())
+        (send(&receiver, url, Text::new("shop", &Message::default()), &[Duration::ZERO; 3]), delivered)
     }
 
     #[test]
@@ -146,9 +178,17 @@ mod tests {
     #[test]
     fn deleted_mailbox_keeps_the_alert_from_nobody_else() {
         let (result, delivered) = send_to(&["ann", "carl", "bob"]);
-        assert_eq!(delivered, ["<ann@shop.test>", "<bob@shop.test>"]);
+        assert_eq!(Vec::from_iter(delivered.try_iter()), ["<ann@shop.test>", "<bob@shop.test>"]);
         let refused = result.unwrap().concat();
         assert!(refused.contains("carl@shop.test") && refused.contains("User unknown"), "{refused}");
         assert!(send_to(&["carl"]).0.unwrap_err().is_permanent);
+    }
+
+    #[test]
+    fn recipient_who_is_refused_for_the_moment_gets_the_alert_later() {
+        let (result, delivered) = send_to(&["ann", "grace"]);
+        assert!(result.unwrap().concat().contains("Greylisted"));
+        let next = || delivered.recv_timeout(TIMEOUT).unwrap();
+        assert_eq!([next(), next()], ["<ann@shop.test>", "<grace@shop.test>"]);
     }
 }
