@@ -1,6 +1,7 @@
 //! Waits until services have converged to their specs, and reports the progress.
 
 mod display;
+pub(crate) mod preparation;
 pub(crate) mod release;
 
 use std::collections::BTreeSet;

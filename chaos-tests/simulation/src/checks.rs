@@ -248,10 +248,13 @@ pub(crate) fn check_at_one_release(tables: &Tables) -> Result<(), String> {
         if wanted.ne(running.iter().map(|spec| (&spec.name, &spec.task_template.container.image))) {
             return Err(format!("the services differ from release {number}: {running:?}"));
         }
-        let is_active = |found: u64| found == number && application.rollout.is_some();
+        let is_active = |found: &skep_model::Release| {
+            found.number == number && application.rollout.is_some()
+                || application.pending.as_ref().is_some_and(|pending| pending.id == found.id)
+        };
         if applications::releases(tables, application)
             .iter()
-            .any(|it| it.state == ReleaseState::Deploying && !is_active(it.number))
+            .any(|it| it.state == ReleaseState::Deploying && !is_active(it))
         {
             return Err(format!("a release is being deployed without a rollout: {application:?}"));
         }

@@ -28,6 +28,11 @@ pub(crate) fn interruption(task: &Task) -> Option<Interruption> {
     (task.service_name.starts_with(NAME) && is_good).then_some(Interruption::HostFailure)
 }
 
+/// Returns whether a task belongs to the application itself, and not to a copy of it.
+pub(crate) fn is_in_production(task: &Task) -> bool {
+    task.service_name.split_once('_').is_some_and(|(application, _)| application == NAME)
+}
+
 /// Returns the image of a job that gives the database this version of its schema.
 pub(crate) fn migration(version: u64) -> String {
     format!("migrate:{version}")

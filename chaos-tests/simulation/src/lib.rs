@@ -29,6 +29,7 @@ mod leases;
 mod network;
 mod planned_work;
 mod reboots;
+mod rehearsals;
 mod removal;
 mod results;
 mod scenario;

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_model::managed_volume::CopyState;
 use skep_model::operation::{OperationKind, OperationResult, OperationState, Resource};
 use skep_model::volume_operation::{Phase, Request};
-use skep_model::{Availability, ManagedVolumeId, NodeId, Operation, OperationId, Owner, VolumeOperation};
+use skep_model::{Availability, ManagedVolumeId, NodeId, Operation, OperationId, Owner, Task, VolumeOperation};
 use skep_raft_store::Tables;
 
-use crate::images::schema_of;
+use crate::images::{BAD_IMAGE, is_in_production, schema_of};
 use crate::storage::Storage;
 
 /// A record of the hosts' actions, independent of the store.
@@ -22,6 +22,30 @@ pub(crate) struct Facts {
     pub(crate) issuers: BTreeMap<NodeId, String>,
     /// The applications of all containers that have started.
     pub(crate) owners: BTreeSet<Owner>,
+    /// If present, the only images that production may start.
+    rehearsed: Option<BTreeSet<String>>,
+}
+
+impl Facts {
+    /// From now on, production may only start a new image that has worked in a copy.
+    pub(crate) fn require_rehearsals(&mut self) {
+        self.rehearsed = Some(self.images.iter().filter(|image| *image != BAD_IMAGE).cloned().collect());
+    }
+
+    /// Notes that a container has started. Fails if its image lacks a rehearsal.
+    pub(crate) fn add_start(&mut self, task: &Task) -> Result<(), String> {
+        let image = &task.spec.container.image;
+        self.owners.insert(task.owner);
+        self.images.insert(image.clone());
+        match &mut self.rehearsed {
+            Some(rehearsed) if is_in_production(task) && !rehearsed.contains(image) => {
+                return Err(format!("{image} runs in production without a pass"));
+            }
+            Some(rehearsed) if image != BAD_IMAGE => drop(rehearsed.insert(image.clone())),
+            Some(_) | None => {}
+        }
+        Ok(())
+    }
 }
 
 pub(crate) fn check(before: &Tables, after: &Tables, facts: &Facts, storage: &Storage) -> Result<(), String> {

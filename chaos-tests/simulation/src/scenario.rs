@@ -47,6 +47,8 @@ pub enum Scenario {
     /// The cluster has a database and exclusive services.
     Database,
     NodeRemoval,
+    /// Releases are rehearsed. This needs a cluster that has had neither an application nor a database.
+    Rehearsal,
     /// Several operators work at the same time. The run ends after this scenario.
     Team,
 }
@@ -58,7 +60,7 @@ impl Scenario {
             Self::ScheduledJob | Self::Restarts => 4,
             Self::NodeRemoval => 6,
             Self::Distance => 8,
-            Self::Application | Self::Database | Self::Team => 10,
+            Self::Application | Self::Database | Self::Team | Self::Rehearsal => 10,
             Self::Alerts | Self::Repository => 12,
             Self::Certificates | Self::Reboots => 16,
             Self::CrashingRelease => 40,
@@ -130,6 +132,10 @@ pub(crate) async fn run(only: &[Scenario]) -> Result<Summary, String> {
     }
     if cluster.hosts.len() > 1 && choose(Scenario::NodeRemoval) {
         faults += removal::run(&cluster).await?;
+    }
+    let is_unused = cluster.checks.tables().applications.is_empty() && cluster.checks.storage.writes() == 0;
+    if is_unused && choose(Scenario::Rehearsal) {
+        faults += crate::rehearsals::run(&cluster).await?;
     }
     let freed = allocations::check_freed(&cluster.first_manager().await?).await;
     cluster.checks.violation().map_or(freed, Err)?;

@@ -4,18 +4,20 @@
 //! [`crate::storage`] checks that no write is lost unless an operator has chosen that, and
 //! [`crate::planned_work`] that no two commands together cost the quorum or a service.
 
-mod commands;
+pub(crate) mod commands;
 
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
 use skep_manager::Manager;
+use skep_manager_core::applications::Rehearse;
 use skep_manager_core::control::Command;
 use skep_manager_core::managed_volumes::VolumeCommand;
 use skep_model::application::ReleaseState;
 use skep_model::backup::{Location, S3Location};
 use skep_model::cluster::RootCa;
 use skep_model::operation::OperationKind;
+use skep_model::risk::{Risk, RiskKind};
 use skep_model::user::Principal;
 use skep_model::{NodeRole, SecretBytes, Timestamp};
 use skep_pki::{IssuerInfo, RootAuthority};
@@ -152,11 +154,12 @@ async fn await_idle(cluster: &Cluster) -> Result<(), String> {
     wait_until(cluster, "all operations end", is_idle).await
 }
 
-fn is_idle(tables: &Tables) -> bool {
+pub(crate) fn is_idle(tables: &Tables) -> bool {
     tables.volume_operations.iter().all(|operation| operation.phase.has_ended() || operation.is_automatic)
         && tables.applications.iter().all(|application| {
             application.rollout.is_none() && application.test_run().is_none() && application.removal.is_none()
         })
+        && tables.applications.iter().all(|application| application.pending.is_none())
         && tables.operations.iter().all(|header| header.has_ended())
         && tables.adoptions.iter().all(|adoption| adoption.phase.has_ended())
         && tables.nodes.iter().all(|node| node.role() == node.spec.role)
@@ -172,6 +175,9 @@ async fn check_schema(cluster: &Cluster, project: Project) -> Result<(), String>
     if let Command::Deploy { deployment } = &mut command {
         // The migration of a cancelled release may be waiting for the database.
         deployment.force = true;
+        // The database may not run, and its volume may have no usable copy until this release starts it.
+        deployment.rehearse = Rehearse::No;
+        deployment.options.accepted.insert(Risk::new(RiskKind::NoBackup, "", String::new()).id());
     }
     execute(cluster, command).await?;
     await_idle(cluster).await?;

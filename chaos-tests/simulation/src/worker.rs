@@ -392,7 +392,7 @@ async fn run_task(
                     } else {
                         containers.exit(id, 1);
                     },
-                    () = checks.storage.migrate(schema.unwrap_or(0)), if schema.is_some() => containers.exit(id, 0),
+                    () = migrate(&task, &checks), if schema.is_some() => containers.exit(id, 0),
                 }
             }
             TaskStep::Stop => {
@@ -401,6 +401,14 @@ async fn run_task(
                 observed = report(TaskState::Shutdown);
             }
         }
+    }
+}
+
+/// Returns when a migration has ended. One in a copy cannot reach the database of production.
+async fn migrate(task: &Task, checks: &InvariantChecker) {
+    match crate::images::schema_of(&task.spec).filter(|_| crate::images::is_in_production(task)) {
+        Some(version) => checks.storage.migrate(version).await,
+        None => simulate_work().await,
     }
 }
 
@@ -442,8 +450,8 @@ fn try_start(task: &Task, containers: &Containers, checks: &InvariantChecker) ->
         return false;
     }
     containers.start(id);
-    checks.facts().owners.insert(task.owner);
-    checks.facts().images.insert(task.spec.container.image.clone());
+    let started = checks.facts().add_start(task);
+    checks.require(started.is_ok(), || started.err().unwrap_or_default());
     if task.spec.exclusive {
         checks.require_exclusive(task, containers);
         tokio::spawn(containers.clone().enforce_lease(id));

@@ -83,6 +83,7 @@ mod races;
 mod readiness;
 mod ready_checks;
 mod registries;
+mod rehearsals;
 mod releases;
 mod requests;
 mod returning_nodes;

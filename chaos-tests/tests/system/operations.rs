@@ -23,11 +23,14 @@ fn restore_waits_for_a_deployment_and_the_next_one_migrates_again() {
     cluster.host(1).import_busybox();
     let shop = Terminal::new(cluster.host(1), cluster.host(1).dir().join("shop"));
     shop.write("compose.yaml", SHOP);
-    shop.ok("export WAIT=0; V=1 skep up; skep backup init $PWD/../backups; skep backup now; V=2 skep up");
+    shop.ok("export WAIT=0; V=1 skep up; skep backup init $PWD/../backups; skep backup now");
+    // Later deployments make backups of their own.
+    shop.ok("skep backup ls -q shop_data | head -n 1 >first; V=2 WAIT=0 skep up");
 
     shop.ok("V=3 WAIT=999 skep up -d | tail -n 1 >deployment");
+    shop.awaits("skep ps", "shop_report");
     shop.prints(
-        "skep restore shop_data --from backup --yes --detach 2>&1 >restore",
+        "skep restore shop_data --from $(cat first) --yes --detach 2>&1 >restore",
         "shop has had release 2, release 3",
     );
     shop.awaits("skep status", "waiting for the deployment of shop (release 3)");
@@ -37,7 +40,7 @@ fn restore_waits_for_a_deployment_and_the_next_one_migrates_again() {
     shop.prints("skep ps | grep -c shop_report || true", "0");
 
     shop.awaits("skep operation ls | grep -c deployment", "0");
-    shop.ok("V=2 WAIT=0 skep up; skep restore shop_data --from backup --yes");
+    shop.ok("V=2 WAIT=0 skep up; skep restore shop_data --from $(cat first) --yes");
     shop.prints("skep exec db cat /data/schema", "1");
     shop.ok("V=2 WAIT=0 skep up");
     shop.prints("skep exec db cat /data/schema", "2");

@@ -18,6 +18,7 @@ const FOR_VIEWERS: &str = "GET /_ping, HEAD /_ping, GET /version, GET /info, GET
 
 /// The further requests that pass for a deployer of `shop`, as far as they do not name a task.
 const FOR_DEPLOYERS: &str = "DELETE /applications/shop, POST /applications/shop/deploy, POST /applications/shop/plan, \
+    POST /applications/shop/rehearse, \
     POST /applications/shop/images, POST /applications/shop/rollback, POST /routes/pause, POST /routes/resume, \
     POST /applications/shop/services/shop/plan, POST /applications/shop/services/shop/run, \
     POST /services/create, DELETE /services/x, POST /services/x/update, \

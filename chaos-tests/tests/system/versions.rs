@@ -15,6 +15,7 @@ const VOLUME_FILE: &str = "volumes/shop_data/_data/file";
 /// The application of the stored cluster. Its image is built in, so every later build has it.
 const SHOP: &str = r#"
 name: shop
+x-patches: true
 services:
   web: {image: skep/whoami, secrets: [word], umask: "027", cpu_shares: 512, deploy: {update_config: {monitor: 100ms}}}
   db: {image: skep/whoami, volumes: ["data:/data"], x-exclusive: true, deploy: {update_config: {monitor: 100ms}}}
@@ -147,6 +148,12 @@ fn cluster_with_its_whole_log_in_sled_moves_to_segments_and_survives_a_crash() {
     host.kill_daemon();
     host.start_daemon();
     assert_eq!(host.ok(&["config", "ls", "--format", "{{.Name}}"]), "new\nsettings\n");
+}
+
+#[test]
+fn cluster_from_before_rehearsals_starts_with_all_its_objects() {
+    require_root!();
+    check_stored_cluster(TestCluster::new(1).host(1), ClusterVersion::LOG_SEGMENTS);
 }
 
 #[test]

@@ -141,10 +141,14 @@ fn mistakes_and_outages_get_true_causes_and_remedies_that_work() {
 
 /// A server for webhooks and e-mails that records what it receives.
 #[derive(Clone, Default)]
-struct Inbox(Arc<Mutex<Vec<String>>>);
+pub(crate) struct Inbox(Arc<Mutex<Vec<String>>>);
 
 impl Inbox {
-    fn listen(host: &Host, port: u16, read: fn(&mut BufReader<TcpStream>) -> std::io::Result<String>) -> Self {
+    pub(crate) fn listen(
+        host: &Host,
+        port: u16,
+        read: fn(&mut BufReader<TcpStream>) -> std::io::Result<String>,
+    ) -> Self {
         let (inbox, listener) =
             (Self::default(), host.within_network(|| TcpListener::bind(("0.0.0.0", port)).unwrap()));
         let received = inbox.0.clone();
@@ -156,25 +160,30 @@ impl Inbox {
         inbox
     }
 
-    fn with(&self, text: &str) -> Vec<String> {
+    pub(crate) fn with(&self, text: &str) -> Vec<String> {
         self.0.lock().unwrap().iter().filter(|message| message.contains(text)).cloned().collect()
     }
 
     #[track_caller]
-    fn await_text(&self, text: &str) -> String {
-        wait_for(&format!("a message says {text:?}"), LIMIT, || {
+    pub(crate) fn await_text(&self, text: &str) -> String {
+        self.await_text_for(text, LIMIT)
+    }
+
+    #[track_caller]
+    pub(crate) fn await_text_for(&self, text: &str, limit: Duration) -> String {
+        wait_for(&format!("a message says {text:?}"), limit, || {
             self.with(text).pop().ok_or_else(|| self.with("").join("\n"))
         })
     }
 }
 
-fn read_until(stream: &mut BufReader<TcpStream>, end: &str) -> std::io::Result<String> {
+pub(crate) fn read_until(stream: &mut BufReader<TcpStream>, end: &str) -> std::io::Result<String> {
     let mut text = String::new();
     while !text.ends_with(end) && stream.read_line(&mut text)? > 0 {}
     Ok(text)
 }
 
-fn read_request(stream: &mut BufReader<TcpStream>) -> std::io::Result<String> {
+pub(crate) fn read_request(stream: &mut BufReader<TcpStream>) -> std::io::Result<String> {
     let mut text = read_until(stream, "\r\n\r\n")?;
     let length = text.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
     stream.take(length.unwrap_or(0)).read_to_string(&mut text)?;

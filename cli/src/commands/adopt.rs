@@ -221,6 +221,7 @@ fn deployment_options(args: &AdoptArgs, project: &ComposeProject) -> anyhow::Res
         force_recreate: None,
         project_id: String::new(),
         rollout,
+        rehearse: deployment::Rehearse::AsInFiles,
         query: String::new(),
     })
 }

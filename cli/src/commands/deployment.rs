@@ -70,8 +70,19 @@ pub(super) struct Options {
     /// See [`skep_model::project::Project::id`].
     pub(super) project_id: String,
     pub(super) rollout: RolloutOptions,
+    pub(super) rehearse: Rehearse,
     /// The query of the request.
     pub(super) query: String,
+}
+
+/// Whether the cluster tries a deployment on a copy of the data.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Rehearse {
+    /// It does so first if the files have `x-rehearse`.
+    AsInFiles,
+    First,
+    /// It deploys nothing.
+    Only,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -93,7 +104,9 @@ pub(super) async fn deploy(client: &Client, project: &ComposeProject, options: &
     };
     let name = &project.name;
     let number = changes.release;
-    if changes.is_new {
+    if options.rehearse == Rehearse::Only {
+        print_changes(name, &changes)?;
+    } else if changes.is_new {
         print_line(&format!("Deploying release {number} of {name}"))?;
         print_changes(name, &changes)?;
     } else if options.is_preview && number == 0 {
@@ -138,6 +151,8 @@ async fn send(client: &Client, project: ComposeProject, options: &Options, actio
     let value_files = project.value_files.clone();
     let name = project.name.clone();
     let exposures = exposures(&project, options.style);
+    let is_rule = project.rehearses && options.rehearse == Rehearse::AsInFiles;
+    let options = &Options { rehearse: if is_rule { Rehearse::First } else { options.rehearse }, ..options.clone() };
     check_cluster_version(client, &project).await?;
     let Prepared { mut request, warnings, file_warnings, remarks } =
         prepare(client, project, options, action, BTreeMap::new()).await?;
@@ -161,8 +176,12 @@ async fn send(client: &Client, project: ComposeProject, options: &Options, actio
 
 /// Fails if the project has a setting that the cluster is too old for. An old daemon would drop it without a word.
 async fn check_cluster_version(client: &Client, project: &ComposeProject) -> anyhow::Result<()> {
-    let needs = project.services.iter().map(|service| (service.spec.needed_version(), &service.key));
-    let Some((needed, key)) = needs.max().filter(|(needed, _)| *needed > skep_model::ClusterVersion::FIRST) else {
+    let needs =
+        project.services.iter().map(|it| (it.spec.needed_version(), format!("a setting of service {}", it.key)));
+    let for_patches = project.patches.iter().map(|_| (skep_model::ClusterVersion::REHEARSALS, "x-patches".to_owned()));
+    let Some((needed, setting)) =
+        needs.chain(for_patches).max().filter(|(needed, _)| *needed > skep_model::ClusterVersion::FIRST)
+    else {
         return Ok(());
     };
     // Only admins may ask.
@@ -170,7 +189,7 @@ async fn check_cluster_version(client: &Client, project: &ComposeProject) -> any
         let current = swarm.cluster_version;
         anyhow::ensure!(
             current >= needed,
-            "a setting of service {key} needs cluster version {needed}, but the cluster has version {current}: upgrade all nodes"
+            "{setting} needs cluster version {needed}, but the cluster has version {current}: upgrade all nodes"
         );
     }
     Ok(())
@@ -295,6 +314,7 @@ pub(super) async fn prepare(
         based_on: application.and_then(|found| found.releases.last().map(|newest| newest.number)).unwrap_or(0),
         force: options.force,
         warnings: Default::default(),
+        patches: project.patches.clone(),
         options: RolloutOptions { accept: options.consent.accepted(), ..options.rollout.clone() },
     };
     for service in &project.services {
@@ -341,21 +361,30 @@ async fn submit(
     action: Action,
 ) -> anyhow::Result<Changes> {
     let path = application_path(name);
-    let operation = if action == Action::Plan { "plan" } else { "deploy" };
+    let operation = match (action, options.rehearse) {
+        (Action::Plan, _) => "plan?",
+        (Action::Deploy, Rehearse::AsInFiles) => "deploy?",
+        (Action::Deploy, Rehearse::First) => "rehearse?deploy=true&",
+        (Action::Deploy, Rehearse::Only) => "rehearse?",
+    };
     loop {
-        let changes: Changes = client.post_json(&format!("{path}/{operation}?{}", options.query), &request).await?;
+        let changes: Changes = client.post_json(&format!("{path}/{operation}{}", options.query), &request).await?;
         if !changes.questions.is_empty() && (action == Action::Deploy || options.answers.has_answer()) {
             options.answers.answer(&mut request, &changes.questions).await?;
         } else if changes.risks.iter().any(Risk::prevents_release) && action == Action::Deploy {
-            let is_push = new_volumes::is_checkout(std::path::Path::new("."));
-            let command = if is_push { format!("skep git retry -p {name}") } else { risks::own_command() };
-            options.consent.obtain(&changes.risks, &mut request.options.accept, &command).await?;
+            options.consent.obtain(&changes.risks, &mut request.options.accept, &retry_command(name)).await?;
         } else if !changes.missing_seeds.is_empty() && action == Action::Deploy {
             new_volumes::upload_seeds(client, &mut request, &changes, value_files).await?;
         } else {
             return Ok(changes);
         }
     }
+}
+
+/// Returns the command that repeats this deployment of the application `name`.
+pub(super) fn retry_command(name: &str) -> String {
+    let is_push = new_volumes::is_checkout(std::path::Path::new("."));
+    if is_push { format!("skep git retry -p {name}") } else { risks::own_command() }
 }
 
 /// Treats the files that services read from other directories of the repository like those of the project.

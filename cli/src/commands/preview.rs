@@ -297,7 +297,7 @@ async fn await_data(client: &Client, application: &str) -> anyhow::Result<Previe
                 Some(TestPhase::Restoring) => "Restoring the backups",
                 Some(TestPhase::Starting) => "Starting an isolated copy on them",
                 Some(TestPhase::Checking) => "Removing personal data",
-                Some(TestPhase::Removing) => "Removing the isolated copy",
+                Some(TestPhase::Removing | TestPhase::Switching) => "Removing the isolated copy",
                 None => return Ok((!preview.has_pending_deployment).then_some(preview)),
             };
             display.show(application, text);

@@ -4,7 +4,7 @@ use serde::Serialize;
 use skep_api_types::application::{
     Application, Changes, FieldChange, Release, RollbackRequest, ServiceAction, ServiceChange,
 };
-use skep_model::application::ReleaseState;
+use skep_model::application::{ReleaseReason, ReleaseState};
 use skep_model::risk::Risk;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -70,13 +70,17 @@ pub(crate) async fn list(client: &Client, args: ReleasesArgs) -> anyhow::Result<
         return Ok(());
     }
     let application: Application = client.get(&application_path(&name)).await?;
-    anyhow::ensure!(application.current > 0, "application {name} has no releases: 'skep up' creates the first");
+    anyhow::ensure!(
+        !application.releases.is_empty(),
+        "application {name} has no releases: 'skep up' creates the first"
+    );
     // After `docker stack rm`, the releases still exist, but none of them runs.
     let current = (!application.services.is_empty()).then_some(application.current);
     let row = |release: &Release| ReleaseRow {
         number: release.number,
         status: match release.state {
             ReleaseState::Deploying => "deploying",
+            ReleaseState::Failed(_) if release.preparation.is_held => "not deployed",
             ReleaseState::Succeeded if Some(release.number) != current => "succeeded",
             ReleaseState::Succeeded if application.is_rolling_out => "restoring",
             ReleaseState::Succeeded => "current",
@@ -102,18 +106,22 @@ pub(crate) async fn list(client: &Client, args: ReleasesArgs) -> anyhow::Result<
 }
 
 fn risk_names(release: &Release) -> Vec<String> {
-    release.risks.iter().map(|risk| risk.id().to_string()).collect()
+    release.risks.iter().filter(|risk| !risk.prevents_release()).map(|risk| risk.id().to_string()).collect()
 }
 
 /// Returns the cause of a release's failure, or else its purpose, and then its risks.
 fn describe(release: &Release) -> String {
     let text = match &release.state {
+        // Nobody has seen a patch begin.
+        ReleaseState::Failed(failure) if matches!(release.reason, ReleaseReason::Patch(_)) => {
+            format!("{}: {}", release.reason.describe().unwrap_or_default(), failure.cause)
+        }
         ReleaseState::Failed(failure) => failure.cause.clone(),
         ReleaseState::Deploying | ReleaseState::Succeeded | ReleaseState::Replaced => {
             release.reason.describe().unwrap_or_else(|| release.origin.subject.clone())
         }
     };
-    if release.risks.is_empty() {
+    if risk_names(release).is_empty() {
         return text;
     }
     format!("{text} (risks: {})", risk_names(release).join(", ")).trim_start().to_owned()

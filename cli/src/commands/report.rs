@@ -96,6 +96,11 @@ fn markdown(report: &Report) -> String {
     if !rows.is_empty() {
         blocks.push(format!("| Service | Change | Details |\n| --- | --- | --- |\n{}", rows.join("\n")));
     }
+    if let Some(rehearsal) = &report.rehearsal {
+        let steps = rehearsal.steps.iter().map(|step| step.describe());
+        let lines = Vec::from_iter(steps.chain(rehearsal.result.iter().map(|result| result.describe())));
+        blocks.push(format!("Rehearsal:\n\n{}", code_block(&lines.join("\n"))));
+    }
     if !report.risks.is_empty() {
         let lines = Vec::from_iter(report.risks.iter().map(|risk| format!("{}: {}", risk.id(), risk.description)));
         blocks.push(format!("Risks:\n\n{}", code_block(&lines.join("\n"))));

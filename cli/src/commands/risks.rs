@@ -33,6 +33,11 @@ impl ConsentArgs {
         self.accept.iter().cloned().collect()
     }
 
+    /// Adds the risks that the user has accepted in answer to a question.
+    pub(super) fn extend(&mut self, accepted: BTreeSet<RiskId>) {
+        self.accept.extend(accepted);
+    }
+
     /// Adds the open `risks` to `accepted`, or fails if the user does not agree. Without a terminal, the error has
     /// `command` with the options that accept them.
     pub(super) async fn obtain(
@@ -126,7 +131,12 @@ const fn hint(kind: RiskKind) -> Option<&'static str> {
         RiskKind::IgnoredFiles => {
             "If the services only read the directory, mount it with :ro. Each commit then updates it."
         }
-        RiskKind::LostMount
+        RiskKind::NoBackup => "'skep backup ls' and 'skep why' show the state of the backups.",
+        RiskKind::NoWayBack => {
+            "To keep the way back, first deploy code that works with both schemas, and change the schema in a later release."
+        }
+        RiskKind::NoRehearsal
+        | RiskKind::LostMount
         | RiskKind::WeakerProtection
         | RiskKind::Reopened
         | RiskKind::LastRoute

@@ -175,6 +175,7 @@ async fn deploy_stack(client: &Client, args: DeployArgs) -> anyhow::Result<()> {
         force_recreate: None,
         project_id: String::new(),
         rollout: args.rollout.options(Some(&sources.dir))?,
+        rehearse: deployment::Rehearse::AsInFiles,
         query: String::new(),
     };
     if !args.accept_new_values {

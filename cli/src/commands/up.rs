@@ -13,12 +13,13 @@ use skep_compose::service::{ComposeService, PullPolicy};
 use skep_compose::variant::SecretCommands;
 use skep_model::anonymous_volumes::without_replica;
 use skep_model::problem::ProblemKind;
+use skep_model::risk::Risk;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use watch::WatchedFiles;
 
 pub(super) use self::addresses::await_certificates;
 use super::deployment::new_volumes::{AnswerArgs, project_id};
-use super::deployment::{self, Options, Style, removal};
+use super::deployment::{self, Options, Rehearse, Style, removal};
 use super::init::ensure_cluster;
 use super::releases::{ValuesArg, print_changes};
 use super::report::ReportArg;
@@ -29,6 +30,7 @@ use super::volume::removal::remove_copies;
 use super::volume::trash::TrashWatch;
 use crate::client::Client;
 use crate::confirmation::confirm;
+use crate::converge::preparation::{self, NotDeployed};
 use crate::converge::release::{self, RolloutArgs, WaitOutcome, application_path, short_name};
 use crate::local_files::LocalFiles;
 use crate::operations::print_escaped;
@@ -68,6 +70,10 @@ pub(crate) struct DeployArgs {
     /// CPU architecture need them: the others fetch the images from this node
     #[arg(long)]
     with_registry_auth: bool,
+    /// Try the release on a copy of the data, and whether the present one still works afterwards. 'skep up' only
+    /// deploys after a pass
+    #[arg(long)]
+    rehearse: bool,
     /// Remove services that are no longer in the Compose files
     #[arg(long)]
     remove_orphans: bool,
@@ -101,6 +107,7 @@ impl DeployArgs {
             force_recreate: force_recreate.then(|| self.services.clone()),
             project_id,
             rollout,
+            rehearse: if self.rehearse { Rehearse::First } else { Rehearse::AsInFiles },
             query: self.values.query(),
         }
     }
@@ -218,10 +225,28 @@ async fn run(
 ) -> anyhow::Result<WaitOutcome> {
     apply_options(&mut project, &args.deploy)?;
     let rollout = args.deploy.select.rollout_options(&args.rollout, &project)?;
-    let options = args.deploy.options(project_id, args.replace, rollout);
+    let mut options = args.deploy.options(project_id, args.replace, rollout);
     ensure_cluster(client).await?;
-    submit(client, &project, &options, interrupts, report).await?;
-    await_release(client, &args.rollout, interrupts, report).await
+    loop {
+        submit(client, &project, &options, interrupts, report).await?;
+        let error = match await_release(client, &args.rollout, interrupts, report).await {
+            Err(error) => error,
+            outcome => return outcome,
+        };
+
+        // A backup or a rehearsal has found a risk that the request could not know.
+        let stopped = error.downcast_ref::<NotDeployed>();
+        let Some(NotDeployed { risks, .. }) = stopped.filter(|it| it.risks.iter().any(Risk::prevents_release)) else {
+            return Err(error);
+        };
+        let mut accepted = risks.iter().filter(|risk| !risk.prevents_release()).map(Risk::id).collect();
+        let command = deployment::retry_command(&project.name);
+        tokio::select! {
+            obtained = options.consent.obtain(risks, &mut accepted, &command) => obtained?,
+            _ = interrupts.recv() => anyhow::bail!("cancelled: nothing was changed"),
+        }
+        options.consent.extend(accepted);
+    }
 }
 
 /// Builds the images of a preview that the cluster has created, and sends its deployment.
@@ -306,7 +331,8 @@ pub(super) async fn await_release(
 ) -> anyhow::Result<WaitOutcome> {
     let name = &report.application;
 
-    let outcome = release::wait(client, name, report.release, rollout, interrupts).await?;
+    report.rehearsal = None;
+    let outcome = release::wait_with(client, name, report.release, rollout, interrupts, &mut report.rehearsal).await?;
     if outcome == WaitOutcome::Succeeded {
         report.urls = addresses::print(client, name, interrupts).await?;
         print_closed_ports(client, name).await?;
@@ -341,6 +367,10 @@ async fn print_plan(client: &Client, args: &DeployArgs, report: &mut Report) -> 
         let keys: Vec<&str> = project.services.iter().map(|service| service.key.as_str()).collect();
         return print_prose(&format!("'skep up' would create a cluster of one, and start {}.", keys.join(", ")));
     }
+    if args.rehearse {
+        let options = Options { rehearse: Rehearse::Only, ..args.options(id, false, RolloutOptions::default()) };
+        return rehearse(client, &project, &options, report).await;
+    }
     let changes = deployment::plan(client, project, &args.options(id, false, RolloutOptions::default())).await?;
     report.has_changes = print_changes(&name, &changes)?;
     report.services.clone_from(&changes.services);
@@ -352,6 +382,25 @@ async fn print_plan(client: &Client, args: &DeployArgs, report: &mut Report) -> 
     let blocked: Vec<&str> = blocked.map(|service| short_name(&name, &service.name)).collect();
     anyhow::ensure!(blocked.is_empty(), "not all tasks can start: {}", blocked.join(", "));
     Ok(())
+}
+
+/// Builds the images, and waits for a rehearsal that deploys nothing. Fails unless it passes.
+async fn rehearse(
+    client: &Client,
+    project: &ComposeProject,
+    options: &Options,
+    report: &mut Report,
+) -> anyhow::Result<()> {
+    let name = &project.name;
+    let changes = deployment::deploy(client, project, options).await?;
+    report.has_changes = changes.is_new;
+    report.services = changes.services;
+    report.risks = changes.risks;
+    if !changes.is_new {
+        return print_prose(&format!("No changes: {name} runs what is in this directory."));
+    }
+    preparation::await_plan(client, &application_path(name), &changes.operation, &mut report.rehearsal).await?;
+    print_prose(&format!("{name} has not changed. To deploy this version, run 'skep up'."))
 }
 
 /// Applies the options that select and change services.

@@ -9,10 +9,12 @@ use skep_api_types::service::Service;
 use skep_compose::values::duration;
 use skep_model::application::{AutomaticRollback, Origin, ReleaseFailure, ReleaseState};
 use skep_model::owner::NAMESPACE_LABEL;
+use skep_model::preparation::Rehearsal;
 use skep_model::units::Nanos;
 use tokio::signal::unix::Signal;
 
 use super::display::{print_log, show_service};
+use super::preparation::{NotDeployed, PreparationView};
 use crate::client::{Client, escape};
 use crate::operations;
 use crate::output::Filters;
@@ -36,12 +38,26 @@ pub(crate) async fn wait(
     args: &RolloutArgs,
     interrupts: &mut Signal,
 ) -> anyhow::Result<WaitOutcome> {
+    wait_with(client, name, number, args, interrupts, &mut None).await
+}
+
+/// Like [`wait`], and also stores the rehearsal of the release, if it has one.
+pub(crate) async fn wait_with(
+    client: &Client,
+    name: &str,
+    number: u64,
+    args: &RolloutArgs,
+    interrupts: &mut Signal,
+    rehearsal: &mut Option<Rehearsal>,
+) -> anyhow::Result<WaitOutcome> {
     let detach_message =
         format!("The cluster continues with release {number}. 'skep releases -p {name}' shows the result.");
     let find_application = async || -> anyhow::Result<Application> {
         client.find(&application_path(name)).await?.with_context(|| format!("application {name} was removed"))
     };
     let mut view = ReleaseView::default();
+    let mut preparation = PreparationView::default();
+    let mut has_waited = false;
     let poll = async |display: &mut Display| {
         let application = find_application().await?;
         let Some(release) = application.release(number) else { bail!(describe_absence(&application, number)) };
@@ -53,20 +69,37 @@ pub(crate) async fn wait(
         }
 
         // The rollback of a failed release belongs to the same operation, or is a part of it.
-        if operations::fetch(client, id).await?.iter().any(|found| !found.state.has_ended()) {
-            view.show(client, display, &application, number).await;
-            return Ok(None);
-        }
+        let running = operations::fetch(client, id).await?.into_iter().find(|found| !found.state.has_ended());
+        let id = id.clone();
         // The operation may have ended after the first request.
-        let application = find_application().await?;
-        view.show(client, display, &application, number).await;
-        result(&application, number)
+        let application = if running.is_some() { application } else { find_application().await? };
+        let Some(release) = application.release(number) else { bail!(describe_absence(&application, number)) };
+
+        // A release that had succeeded before this command says nothing new about its preparation.
+        has_waited |= running.is_some() || release.state != ReleaseState::Succeeded;
+        if has_waited {
+            *rehearsal = preparation.show_rehearsal(display, &application, &id);
+            preparation.show_backups(display, release);
+        }
+        if !release.preparation.is_held {
+            view.show(client, display, &application, number).await;
+        } else if let Some(operation) = &running {
+            PreparationView::show_phase(display, operation);
+        }
+        if running.is_some() { Ok(None) } else { result(&application, number) }
     };
     Watcher::with_detach_message(detach_message).quiet(args.quiet).run_with(interrupts, poll).await
 }
 
 /// Returns the result of a release whose operation has ended.
 fn result(application: &Application, number: u64) -> anyhow::Result<Option<WaitOutcome>> {
+    if let Some(held) = application.release(number).filter(|release| release.preparation.is_held)
+        && let ReleaseState::Failed(failure) = &held.state
+    {
+        let name = &application.name;
+        let message = format!("release {number} of {name} has changed nothing: {}", escape_controls(&failure.cause));
+        bail!(NotDeployed { message, risks: held.risks.clone() });
+    }
     match application.release(number).map(|release| &release.state) {
         Some(ReleaseState::Deploying) => Ok(None),
         Some(ReleaseState::Succeeded) => Ok(Some(WaitOutcome::Succeeded)),
@@ -200,6 +233,8 @@ fn describe_failure(application: &Application, number: u64, failure: &ReleaseFai
     lines.extend(failure.notes.iter().map(|sentence| escape_controls(sentence)));
     if has_good_release && (failure.rollback != AutomaticRollback::Whole || failure.rollback_error.is_some()) {
         lines.push(failure.advice(name).to_string());
+    } else if !failure.restore.is_empty() {
+        lines.push(failure.restore.to_string());
     }
     lines.join("\n")
 }

@@ -151,14 +151,14 @@ impl ImageTransfer {
         .await
     }
 
-    /// Returns whether the tag of `image` still stands for `digest`. Only sends `HEAD`, which Docker Hub does not count as a pull.
-    pub async fn has_digest(&self, image: &str, digest: &str, access: &RegistryAccess) -> Result<bool, PullError> {
+    /// Returns the digest of a tag, if the registry names it. Only sends `HEAD`, which Docker Hub does not count as a pull.
+    pub async fn digest_of(&self, image: &str, access: &RegistryAccess) -> Result<Option<String>, PullError> {
         let reference = parse(image)?;
         let tag = reference.tag().unwrap_or("latest");
         let found = self.try_registries(image, access, |client| async move {
             client.digest_of(tag).await.map_err(|error| PullError::from_lookup(image, &error))
         });
-        Ok(found.await?.as_deref() == Some(digest))
+        found.await
     }
 
     /// Returns the ID of the image that a pull for `platform` would get. Downloads no blob.

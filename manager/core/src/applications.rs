@@ -5,6 +5,7 @@
 //! - `sharing` decides which replicas share a volume.
 //! - `internal_networks` closes the services whose networks are all internal.
 //! - `deployment` turns the files of a user into a release, and `rotation` does so for a new secret.
+//! - [`preparation`] lets a release wait for a backup and a rehearsal, and deploys patches.
 //! - `runs` runs one service of the files once, without a release.
 //! - `rollback` returns to an earlier release or to its code, for a user or after a failure.
 //! - `traffic` defers the changes that would send traffic to something that does not work yet.
@@ -33,6 +34,7 @@ pub mod image_check;
 pub(crate) mod internal_networks;
 mod monitoring;
 mod predecessors;
+pub mod preparation;
 pub(crate) mod preview_deployment;
 pub mod previews;
 pub(crate) mod removal;
@@ -49,13 +51,14 @@ mod tests;
 pub(crate) mod traffic;
 mod versions;
 
-pub(crate) use self::dry_run::transaction_for;
 pub use self::dry_run::{DryRun, dry_run, dry_run_one_off, dry_run_rollback};
 pub use self::removal::volumes_of;
-pub use self::request::{Deployment, LocalTag, Notes, RolloutOptions, ServiceRequest, WantedImage, kept_image};
+pub use self::request::{
+    Deployment, LocalTag, Notes, Rehearse, RolloutOptions, ServiceRequest, WantedImage, kept_image,
+};
 pub use self::rollback::default_target;
 pub use self::rollout::progress;
 pub use self::services::running_spec;
-pub use crate::queries::releases::{changes_since, follows_compose, release, releases, services_of};
+pub use crate::queries::releases::{applied_releases, changes_since, follows_compose, release, releases, services_of};
 pub use crate::services::orchestrator::forecast::ServiceForecast;
 pub use crate::services::orchestrator::readiness::{Readiness, ServiceProgress};

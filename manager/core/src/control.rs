@@ -36,8 +36,8 @@ use crate::applications::image_check;
 use crate::applications::preview_deployment::check_service;
 use crate::applications::previews::{self, PreviewCommand};
 use crate::applications::{
-    Deployment, Notes, RolloutOptions, deployment, internal_networks, removal, rollback, rotation, runs, services,
-    traffic,
+    Deployment, Notes, RolloutOptions, deployment, internal_networks, preparation, removal, rollback, rotation, runs,
+    services, traffic,
 };
 use crate::managed_volumes::{self, TargetCommand, VolumeCommand};
 use crate::nodes::quorum::Quorum;
@@ -475,14 +475,15 @@ pub fn change(
                 | Command::RollBackApplication { .. }
                 | Command::UpdateService { change: ServiceChange::RollBack, .. }
         );
-    let outcome = match command {
+    let deployed = if let Command::Deploy { deployment } = &command { Some(deployment.clone()) } else { None };
+    let mut outcome = match command {
         Command::Deploy { deployment } if awaits_data => {
             previews::deploy_after_data(&mut draft, principal, &deployment)?;
             Outcome::Done
         }
         command => apply(&mut draft, quorum, &rights, principal, request.object_id(), command)?,
     };
-    let after = draft.tables().clone();
+    let mut after = draft.tables().clone();
     let mut transaction = if cancels { draft.transaction() } else { rights.finish(draft)? };
     routes::check(tables, &transaction)?;
     if must_fit {
@@ -493,6 +494,16 @@ pub fn change(
     }
 
     operations::admit_command(tables, &mut transaction, &operations::running(tables), &operations::running(&after))?;
+
+    // The whole deployment has passed all checks, even if it now has to wait for a backup or a rehearsal.
+    if let Some(deployment) = deployed {
+        let id = ReleaseId::from_u128(request.object_id());
+        if let Some(held) = preparation::hold(tables, &after, principal, id, &deployment, now)? {
+            transaction = held.transaction();
+            after = held.tables().clone();
+            outcome = if transaction.is_empty() { Outcome::Done } else { outcome };
+        }
+    }
     let user = principal.user().and_then(|id| tables.users.get(id));
     let author = operations::Author::User { name: user.map_or("root", |user| &user.spec.name), cancels: cancelled };
     operations::record_changes(tables, &after, &mut transaction, author);

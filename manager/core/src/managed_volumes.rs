@@ -9,7 +9,7 @@
 //! - `commands` and `schedule` create operations. `start` and `steps` carry them out.
 //! - `backup_plans` and `backup_sets` decide when backups are made, of what, and for how long they stay.
 //! - `joint_pause` captures all volumes of an application at one moment, and `joint_switch` restores them at one moment.
-//! - `restores` checks a restore beforehand.
+//! - `release_backups` makes the backup before a release, and `restores` checks a restore beforehand.
 //! - `trash` keeps what was removed or replaced. `reverted` notices disks that have returned to an earlier state.
 //! - `directories` places the volumes that stand for a project's directory, and `rename` renames volumes.
 //! - `orders` tells the nodes what to do, and stores their results. `relay` keeps credentials away from workers.
@@ -41,6 +41,7 @@ mod outcome;
 mod problems;
 mod readings;
 mod relay;
+pub(crate) mod release_backups;
 pub(crate) mod rename;
 pub(crate) mod rescue;
 mod restores;

@@ -32,7 +32,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_model::list::shortened;
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
 use skep_model::remedy::Remedy;
-use skep_model::{NodeState, Timestamp};
+use skep_model::{NodeState, Owner, Timestamp};
 use skep_tables::{Key, Tables};
 
 use crate::managed_volumes;
@@ -73,6 +73,14 @@ pub fn lasting(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Ve
     // The first problem gives a message its title.
     problems.sort_by_cached_key(|problem| effect::is_of_preview(tables, problem));
     problems
+}
+
+/// Returns a problem of an application, its services or its volumes, if it has any.
+pub(crate) fn first_of(tables: &Tables, owner: Owner, now: Timestamp) -> Option<Problem> {
+    // The managers that answer only matter for the problems of nodes.
+    find(tables, &BTreeSet::new(), now)
+        .into_iter()
+        .find(|problem| effect::owner_of(tables, &problem.key.subject) == Some(owner))
 }
 
 fn current(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Problem> {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use skep_csi::Drivers;
 use skep_loops::Loops;
 use skep_manager_core::access::ownership;
-use skep_manager_core::applications::{adoptions, backup_tests, previews, rollout};
+use skep_manager_core::applications::{adoptions, preparation, previews, rollout};
 use skep_manager_core::control;
 use skep_manager_core::nodes::{cluster_version, drain, managers, node_removal, reboots, taints};
 use skep_manager_core::outcome::ControlError;
@@ -106,7 +106,7 @@ pub(crate) async fn lead(
         () = runner.follow("the cluster version", |tables, now| (cluster_version::plan(tables, now), NextWakeup::default())) => {}
         () = runner.follow("releases", |tables, now| rollout::plan(tables, dispatcher.routed(), now)) => {}
         () = runner.follow("operations", control::supervise_operations) => {}
-        () = runner.follow("tests of backups", backup_tests::plan) => {}
+        () = runner.follow("tests of backups and rehearsals", preparation::plan) => {}
         () = runner.follow("previews", previews::plan) => {}
         () = runner.follow("adoptions", adoptions::plan) => {}
         // These also wait for nodes, or for services outside of the cluster.

@@ -161,6 +161,7 @@ impl Recovery {
                     last.push(
                         Application {
                             rollout: None,
+                            pending: None,
                             monitoring_windows: Vec::new(),
                             ..Arc::unwrap_or_clone(application)
                         }

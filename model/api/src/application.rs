@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use skep_model::application::{Origin, ReleaseReason, ReleaseState};
 use skep_model::one_off::OneOffSpec;
+use skep_model::preparation::{PatchPolicy, Preparation, Rehearsal};
 use skep_model::project::{Project, UsedValues, VolumeQuestion};
 use skep_model::risk::{Risk, RiskId};
 use skep_model::units::Nanos;
@@ -14,7 +15,7 @@ use crate::network::NetworkCreate;
 use crate::payload::PayloadSpec;
 use crate::volume::VolumeCreate;
 
-/// The request for `POST /skep/v1/applications/{name}/deploy` and `…/plan`.
+/// The request for `POST /skep/v1/applications/{name}/deploy`, `…/plan` and `…/rehearse`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
@@ -71,6 +72,8 @@ pub struct DeployRequest {
     /// The client's own warnings. The release keeps them, so that the next deployment need not repeat them.
     pub warnings: BTreeSet<String>,
     pub options: RolloutOptions,
+    /// If present, the cluster deploys newer images by itself.
+    pub patches: Option<PatchPolicy>,
 }
 
 /// The request to run a service of a Compose file once.
@@ -167,7 +170,7 @@ pub struct RolloutOptions {
     pub timeout: Option<Nanos>,
     /// Whether the services stay as they are if the release fails.
     pub no_rollback: bool,
-    /// The risks that the user accepts, each as `KIND:SUBJECT`.
+    /// The risks that the user accepts, each as `KIND:SUBJECT`, or as `KIND` if it has no subject.
     #[cfg_attr(feature = "schema", schemars(with = "Vec<String>"))]
     pub accept: BTreeSet<RiskId>,
 }
@@ -232,6 +235,8 @@ pub struct Changes {
     pub risks: Vec<Risk>,
     /// The number of the release to which a rollback returns.
     pub rollback_target: Option<u64>,
+    /// The ID of the operation that has begun, if any. A rehearsal without a deployment has no release.
+    pub operation: String,
 }
 
 /// The output of `skep up`, `skep plan` and `skep preview up` with `--format json`.
@@ -257,6 +262,7 @@ pub struct Report {
     pub warnings: Vec<String>,
     pub risks: Vec<Risk>,
     pub preview: Option<crate::preview::Preview>,
+    pub rehearsal: Option<Rehearsal>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -370,6 +376,10 @@ pub struct Application {
     pub value_files: BTreeSet<String>,
     /// The warnings that the current release has caused. Only admins and its deployers get them.
     pub warnings: BTreeSet<String>,
+    /// The rehearsal that runs, or else the last one.
+    pub rehearsal: Option<Rehearsal>,
+    /// The end of the log of its `FailedTask`, for a moment after its end. Only admins and its deployers get it.
+    pub rehearsal_log: Vec<String>,
 }
 
 /// A release, without its spec.
@@ -385,6 +395,7 @@ pub struct Release {
     pub reason: ReleaseReason,
     pub state: ReleaseState,
     pub risks: Vec<Risk>,
+    pub preparation: Preparation,
 }
 
 /// The progress of a service.

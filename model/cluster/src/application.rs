@@ -3,6 +3,8 @@
 //! An application's current release determines its services. The leader changes all of them in one
 //! transaction, and then watches the [`Rollout`] until they run or one of them fails (ADR 47).
 
+pub mod preparation;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +12,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
 
+use self::preparation::{PatchAttempt, PatchPolicy, PendingRelease, Preparation, Rehearsal};
 use crate::backup_test::{BackupTests, TestRun};
 use crate::entry_points::EntryPoints;
 use crate::id::{TaskId, ids};
@@ -75,6 +78,18 @@ pub struct Application {
     pub directory_digests: BTreeMap<String, String>,
     /// The routes and ports as admins have last set them. A deployer cannot weaken their protection.
     pub admin_protection: EntryPoints,
+    /// The next release, while it waits for its backup or its rehearsal.
+    #[added]
+    pub pending: Option<PendingRelease>,
+    /// The last rehearsal, which may be that of `pending`.
+    #[added]
+    pub rehearsal: Option<Rehearsal>,
+    /// Present if the cluster deploys newer images by itself.
+    #[added]
+    pub patches: Option<PatchPolicy>,
+    /// The oldest comes first.
+    #[added]
+    pub patch_attempts: Vec<PatchAttempt>,
 }
 
 impl Application {
@@ -102,6 +117,10 @@ impl Application {
             directory_digests: BTreeMap::new(),
             admin_protection: EntryPoints::default(),
             host_names: HostNames::PerTask,
+            pending: None,
+            rehearsal: None,
+            patches: None,
+            patch_attempts: Vec::new(),
         }
     }
 
@@ -153,6 +172,12 @@ impl Application {
         }
     }
 
+    /// Returns whether this application is the copy in which a release is rehearsed.
+    #[must_use]
+    pub fn is_rehearsal(&self) -> bool {
+        self.test_run().is_some_and(|run| run.rehearses.is_some())
+    }
+
     /// Returns this application with another state of that run. Panics unless it is a temporary copy.
     #[must_use]
     pub fn with_test_run(&self, new: TestRun) -> Self {
@@ -172,7 +197,7 @@ impl Application {
 #[expect(clippy::large_enum_variant, reason = "the store shares each application through an `Arc`")]
 pub enum ApplicationKind {
     Regular,
-    /// A copy that exists for one test of the original's backups.
+    /// A copy that exists for one test of the original's backups, or for one rehearsal.
     BackupTest {
         original: ApplicationId,
         run: TestRun,
@@ -297,6 +322,8 @@ pub struct Release {
     /// The names of the services that were failing when it began.
     #[added]
     pub failing_before: BTreeSet<String>,
+    #[added]
+    pub preparation: Preparation,
 }
 
 impl Release {
@@ -379,6 +406,8 @@ pub enum ReleaseReason {
     SecretRotation(String),
     /// A return to the code of the release with this number. All other settings have stayed.
     CodeRollback(u64),
+    /// The cluster has deployed a new digest of the image with this tag, or has built on it.
+    Patch(String),
 }
 
 impl ReleaseReason {
@@ -387,7 +416,7 @@ impl ReleaseReason {
     pub const fn rollback_target(&self) -> Option<u64> {
         match *self {
             Self::Rollback(number) | Self::CodeRollback(number) => Some(number),
-            Self::Deployment | Self::SecretRotation(_) => None,
+            Self::Deployment | Self::SecretRotation(_) | Self::Patch(_) => None,
         }
     }
 
@@ -399,6 +428,7 @@ impl ReleaseReason {
             Self::Rollback(number) => Some(format!("rollback to release {number}")),
             Self::CodeRollback(number) => Some(format!("rollback to the code of release {number}")),
             Self::SecretRotation(secret) => Some(format!("new value of secret {secret}")),
+            Self::Patch(tag) => Some(format!("patch of {tag}")),
         }
     }
 }
@@ -444,6 +474,9 @@ pub struct ReleaseFailure {
     /// The number of the last release in which the failed service worked, unless the cluster has returned to it.
     #[added]
     pub last_working: Option<u64>,
+    /// The commands that return to the backup from before the release. Empty if there is none.
+    #[added]
+    pub restore: Remedy,
 }
 
 /// The cluster's response to the failure of a release (ADR 98).
@@ -469,7 +502,7 @@ impl ReleaseFailure {
     /// Returns the commands that go back and forward.
     pub fn advice(&self, application: &str) -> Remedy {
         let back = self.way_back(application).map(|way| way.remedy()).unwrap_or_default();
-        back.and(Remedy::run("To go forward, fix the cause, and deploy", "skep up"))
+        back.and(self.restore.clone()).and(Remedy::run("To go forward, fix the cause, and deploy", "skep up"))
     }
 }
 

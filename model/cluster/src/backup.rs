@@ -13,7 +13,7 @@ use crate::volume_policy::Retention;
 use crate::{SecretBytes, Timestamp};
 
 /// How long a backup that a user has requested is kept, whatever the [`Retention`] says.
-const MANUAL_KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
+pub const MANUAL_KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
 const SECONDS_PER_HOUR: i64 = 3600;
 const SECONDS_PER_DAY: i64 = 24 * SECONDS_PER_HOUR;
 
@@ -187,13 +187,13 @@ pub struct Backup {
     pub added: ByteSize,
     /// The time for which the service was frozen.
     pub pause: Nanos,
-    /// Whether a user requested the backup.
+    /// Whether a user or a release has requested the backup.
     pub is_manual: bool,
     /// The operation that has made the backup. The backups of one operation show the same instant, and are restored
     /// and deleted together.
     pub set: Option<OperationId>,
-    /// Whether the backup was only made because another volume of its set was due. It does not count towards the
-    /// [`Retention`] of its own volume.
+    /// Whether the backup was only made for a release, or because another volume of its set was due. It does not count
+    /// towards the [`Retention`] of its own volume.
     pub is_companion: bool,
     /// The cluster that has made the backup. `None` if the snapshot names none.
     pub cluster: Option<ClusterId>,
@@ -223,12 +223,13 @@ impl Retention {
             let counts = [self.hourly, self.daily, self.weekly, self.monthly, self.yearly];
             let mut rules = counts.map(|count| (count, None));
             let own = backups.iter().rev().filter(|backup| backup.replica == replica);
-            expired.extend(own.clone().skip(1).filter(|backup| backup.is_companion));
+            let is_requested = |backup: &Backup| backup.is_manual && now.since(backup.time) < MANUAL_KEPT_FOR;
+            expired.extend(own.clone().skip(1).filter(|backup| backup.is_companion && !is_requested(backup)));
             let mut newer = 0;
             for backup in own.filter(|backup| !backup.is_companion) {
                 let mut is_kept = newer < self.last.max(1);
                 newer += u32::from(!backup.is_damaged);
-                is_kept |= backup.is_manual && now.since(backup.time) < MANUAL_KEPT_FOR;
+                is_kept |= is_requested(backup);
                 for ((left, last), period) in rules.iter_mut().zip(periods(backup.time)) {
                     if *left > 0 && *last != Some(period) {
                         is_kept = true;
@@ -286,6 +287,16 @@ mod tests {
         let backups = [backup(1, true), backup(2, false), backup(3, true)];
         let keep = Retention { last: 1, daily: 1, ..Retention::default() };
         assert_eq!(keep.expired(&backups, Timestamp::from_nanos(4)), [&backups[0]]);
+    }
+
+    #[test]
+    fn backup_of_a_release_stays_for_a_week_and_displaces_no_other() {
+        let at = |days: u64| Timestamp::NEVER.plus(Duration::from_hours(24 * days));
+        let of_release = |day| Backup { time: at(day), is_manual: true, is_companion: true, ..Backup::default() };
+        let backups = [Backup { time: at(1), ..Backup::default() }, of_release(2), of_release(3), of_release(4)];
+        let keep = Retention { last: 1, ..Retention::default() };
+        assert_eq!(keep.expired(&backups, at(8)), [&backups[0]; 0]);
+        assert_eq!(keep.expired(&backups, at(9)), [&backups[1]]);
     }
 
     #[test]

@@ -67,7 +67,19 @@ pub struct TestRun {
     /// The task whose log may explain why the test has failed.
     pub failed_task: Option<TaskId>,
     /// The result, from the phase `Removing` on. The operation ends with it once the copy is removed.
+    /// In the phase `Switching`, it is the result of the last version, until the rehearsal has taken it.
     pub result: Option<crate::operation::OperationResult>,
+    /// Present if the run is a part of a rehearsal.
+    #[added]
+    pub rehearses: Option<RehearsedVersion>,
+}
+
+/// The version of an application that runs in the copy of a rehearsal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Extensible)]
+pub enum RehearsedVersion {
+    Present,
+    /// It has the time limit of its release: this timeout, or else the default time without progress.
+    New(Option<Nanos>),
 }
 
 impl TestRun {
@@ -83,6 +95,7 @@ impl TestRun {
             omissions: Vec::new(),
             failed_task: None,
             result: None,
+            rehearses: None,
         }
     }
 }
@@ -100,4 +113,6 @@ pub enum TestPhase {
     Checking,
     /// The result is stored, and the temporary application is being removed.
     Removing,
+    /// The copy of a rehearsal has a result for one version, and gets the next one.
+    Switching,
 }

@@ -96,6 +96,27 @@ pub struct GitBranch {
     pub accepted_risks: std::collections::BTreeSet<crate::risk::RiskId>,
     /// The hash of the commit that a user wants to deploy with the latest images.
     pub refreshed: Option<String>,
+    /// Present until a run has built the deployed commit on a newer base, for `x-patches`.
+    #[added]
+    pub rebuild: Option<Rebuild>,
+}
+
+/// The request to build some services of a commit on a newer base.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct Rebuild {
+    pub commit: String,
+    /// See [`crate::preparation::Patch::source`].
+    pub source: String,
+    /// The names of the services.
+    pub services: Vec<String>,
+}
+
+impl GitBranch {
+    /// Returns the rebuild that the next run carries out. A new commit takes its place.
+    #[must_use]
+    pub fn due_rebuild(&self) -> Option<&Rebuild> {
+        self.rebuild.as_ref().filter(|rebuild| rebuild.commit == self.head)
+    }
 }
 
 /// One attempt to deploy a commit.

@@ -4,7 +4,7 @@ use skep_encoding::Extensible;
 
 use crate::{ServiceId, Timestamp};
 
-/// The state of the leader's regular check. Skep only reports its findings, and never deploys an image by itself.
+/// The state of the leader's regular check. Skep only reports its findings, unless an application has `x-patches`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
 pub struct ImageCheck {
     /// The time of the last check of all services.
@@ -26,4 +26,10 @@ pub struct OutdatedImage {
     pub is_base: bool,
     /// The time of the first check that has found a newer image.
     pub since: Timestamp,
+    /// The digest for which `tag` stands now. For a base, the ID of that image. Empty if the registry has not said.
+    #[added]
+    pub digest: String,
+    /// The time of the first check that has found `digest`.
+    #[added]
+    pub digest_since: Timestamp,
 }

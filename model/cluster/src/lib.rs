@@ -90,7 +90,7 @@ mod fuzz;
 // The fields of objects have types of these crates.
 pub use adoption::{Adoption, AdoptionId};
 pub use alert::AlertReceiver;
-pub use application::{Application, Release, ReleaseId};
+pub use application::{Application, Release, ReleaseId, preparation};
 pub use attachment::{AttachmentGrant, AttachmentRequest, NetworkAttachment};
 pub use backup::{BackupTarget, BackupTargetId};
 pub use certificate::{Certificate, CertificateId, RouteSettings, RouteSettingsId};

@@ -159,7 +159,7 @@ pub enum ProblemKind {
     Disagreement,
     /// A firewall of the node blocks the ports of routes.
     Firewall,
-    /// The weekly summary of the images that have a newer version.
+    /// The weekly summary of the images that have a newer version, or the result of a patch.
     OutdatedImages,
     /// Neighbours can use the node as a router.
     Routing,

@@ -46,6 +46,12 @@ pub enum RiskKind {
     OtherRepository,
     /// A commit changes files that are not deployed, because their directory is a volume (the directory).
     IgnoredFiles,
+    /// The backup before a migration has failed (no subject).
+    NoBackup,
+    /// A release that should be rehearsed is deployed without that (no subject).
+    NoRehearsal,
+    /// In a rehearsal, the present release has failed on the data of the new one (no subject).
+    NoWayBack,
 }
 
 /// Whether a [`Risk`] prevents its release.
@@ -62,7 +68,7 @@ pub enum RiskState {
     Reported,
 }
 
-/// The name by which a user accepts a risk: `KIND:SUBJECT`, such as `lost-value:SMTP_HOST`.
+/// The name by which a user accepts a risk: `KIND:SUBJECT`, such as `lost-value:SMTP_HOST`, or only `KIND`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Extensible, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct RiskId {
@@ -89,7 +95,7 @@ impl Risk {
 }
 
 impl RiskKind {
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 14] = [
         Self::LostMount,
         Self::SecondWriter,
         Self::WeakerProtection,
@@ -101,7 +107,15 @@ impl RiskKind {
         Self::RemovedUser,
         Self::OtherRepository,
         Self::IgnoredFiles,
+        Self::NoBackup,
+        Self::NoRehearsal,
+        Self::NoWayBack,
     ];
+
+    /// Returns whether a risk of this kind names a subject. The others concern the whole release.
+    const fn has_subject(self) -> bool {
+        !matches!(self, Self::NoBackup | Self::NoRehearsal | Self::NoWayBack)
+    }
 
     #[must_use]
     pub const fn as_str(self) -> &'static str {
@@ -117,13 +131,17 @@ impl RiskKind {
             Self::RemovedUser => "removed-user",
             Self::OtherRepository => "other-repository",
             Self::IgnoredFiles => "ignored-files",
+            Self::NoBackup => "no-backup",
+            Self::NoRehearsal => "no-rehearsal",
+            Self::NoWayBack => "no-way-back",
         }
     }
 }
 
 impl fmt::Display for RiskId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.kind.as_str(), self.subject)
+        let separator = if self.kind.has_subject() { ":" } else { "" };
+        write!(f, "{}{separator}{}", self.kind.as_str(), self.subject)
     }
 }
 
@@ -133,9 +151,9 @@ impl FromStr for RiskId {
     fn from_str(text: &str) -> Result<Self, String> {
         let (name, subject) = text.split_once(':').unwrap_or((text, ""));
         match RiskKind::ALL.into_iter().find(|kind| kind.as_str() == name) {
-            Some(kind) if !subject.is_empty() => Ok(Self { kind, subject: subject.to_owned() }),
+            Some(kind) if kind.has_subject() != subject.is_empty() => Ok(Self { kind, subject: subject.to_owned() }),
             Some(_) | None => Err(format!(
-                "invalid risk {text:?}: use KIND:SUBJECT as 'skep plan' prints it, such as lost-value:SMTP_HOST"
+                "invalid risk {text:?}: use its name as Skep prints it, such as lost-value:SMTP_HOST or no-backup"
             )),
         }
     }
@@ -162,10 +180,14 @@ mod tests {
     #[test]
     fn risk_has_the_same_name_in_json_and_on_the_command_line() {
         for kind in RiskKind::ALL {
-            let id = RiskId { kind, subject: "a:b".into() };
+            let id = RiskId { kind, subject: if kind.has_subject() { "a:b" } else { "" }.into() };
             assert_eq!(id.to_string().parse(), Ok(id));
             assert_eq!(serde_json::to_string(&kind).unwrap(), format!("{:?}", kind.as_str()));
         }
-        assert!(["lost-value", "lost-value:", "all:all"].iter().all(|text| text.parse::<RiskId>().is_err()));
+        assert!(
+            ["lost-value", "lost-value:", "all:all", "no-backup:shop"]
+                .iter()
+                .all(|text| text.parse::<RiskId>().is_err())
+        );
     }
 }

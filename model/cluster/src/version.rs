@@ -62,8 +62,10 @@ impl ClusterVersion {
     pub const COMPOSE_CONTAINERS: Self = Self(11);
     /// Managers keep Raft's log in segments, replicate it over streams, and know the condition of a slow disk.
     pub const LOG_SEGMENTS: Self = Self(12);
+    /// Releases can wait for a backup and a rehearsal.
+    pub const REHEARSALS: Self = Self(13);
     /// The highest version that this build supports.
-    pub const LATEST: Self = Self::LOG_SEGMENTS;
+    pub const LATEST: Self = Self::REHEARSALS;
 
     /// Returns an error if a binary that supports up to `supported` cannot be part of a cluster
     /// with this version.

@@ -96,7 +96,7 @@ pub enum Request {
     BackUp {
         volumes: Vec<String>,
         replica: String,
-        /// Those of `volumes` that are only included because a task writes to them and to another one.
+        /// Those of `volumes` that are not due themselves. See [`crate::backup::Backup::is_companion`].
         companions: BTreeSet<String>,
     },
     /// Fills new copies from backups, and makes them the current ones on one node.

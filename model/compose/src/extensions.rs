@@ -2,7 +2,7 @@
 //!
 //! Compose ignores all `x-` keys, so such a mistake would silently leave a volume without backups.
 //! Other `x-` keys and their content stay free. So does the top level, where people keep YAML anchors, apart from
-//! near misses of `x-environments`.
+//! near misses of the keys that belong there.
 
 pub(crate) mod shape;
 pub(crate) mod syntax;
@@ -12,6 +12,7 @@ use crate::document::{YamlField, YamlValue};
 /// The kind of map in which a key appears.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Place {
+    TopLevel,
     Service,
     Volume,
     Port,
@@ -32,7 +33,9 @@ struct Extension {
 }
 
 #[rustfmt::skip]
-const EXTENSIONS: [Extension; 11] = [
+const EXTENSIONS: [Extension; 13] = [
+    Extension { key: "x-patches", place: Place::TopLevel, example: "true", needs_value: true },
+    Extension { key: "x-rehearse", place: Place::TopLevel, example: "true", needs_value: true },
     Extension { key: "x-allow", place: Place::Port, example: "[192.0.2.0/24]", needs_value: true },
     Extension { key: "x-autoscale", place: Place::Service, example: "{min: 2, max: 10, cpu: 70%}", needs_value: true },
     Extension { key: "x-exclusive", place: Place::Service, example: "true", needs_value: true },
@@ -85,6 +88,7 @@ impl Extension {
     /// Describes the right form: `write 'x-standby: {every: 1m}' directly under a volume …`.
     fn usage(&self) -> String {
         let place = match self.place {
+            Place::TopLevel => return format!("write '{}: {}' at the top level", self.key, self.example),
             Place::Service => "a service",
             Place::Port => "an entry of 'ports' that has 'target' and 'published'",
             Place::Volume | Place::Settings | Place::Names => "a volume of the top-level section 'volumes'",
@@ -101,6 +105,7 @@ fn stem(key: &str) -> Option<String> {
     let word = word.trim_prefix("skep");
     // `x-allowed` or `x-allow-from` would leave a port open.
     let word = if word.starts_with("allow") { "allow" } else { word };
+    let word = if word.starts_with("rehears") { "rehearse" } else { word };
     Some(word.strip_suffix("ing").or_else(|| word.strip_suffix('s')).unwrap_or(word).to_owned())
 }
 
@@ -114,6 +119,13 @@ pub(crate) fn check_project(project: &YamlField<'_>) -> anyhow::Result<Vec<Strin
             "networks" | "secrets" | "configs" => Place::Settings,
             "x-environments" => continue,
             _ => {
+                // A map under a similar name is probably an anchor.
+                let is_meant = |found: &&Extension| found.key == section || objects.node.map().is_none();
+                if let Some(found) =
+                    Extension::resembling(section).filter(|it| it.place == Place::TopLevel).filter(is_meant)
+                {
+                    findings.check_key(section, &objects, Place::TopLevel, found);
+                }
                 findings.check_environments(section, &objects);
                 continue;
             }
@@ -153,7 +165,7 @@ fn is_real_object(project: &YamlField<'_>, place: Place, name: &str, object: &Ya
             sources.any(|source| source.split(':').next() == Some(name))
         }
         // These sections refuse the content of any extension.
-        Place::Port | Place::Settings | Place::Names => true,
+        Place::TopLevel | Place::Port | Place::Settings | Place::Names => true,
     }
 }
 
@@ -273,7 +285,11 @@ mod tests {
 
     /// Returns the error or the warnings for a project.
     fn read(files: &[(&str, &str)]) -> Result<String, String> {
-        let settings = ComposeConversionSettings { default_restart: DefaultRestartCondition::Always, profiles: vec![] };
+        read_with(files, DefaultRestartCondition::Always)
+    }
+
+    fn read_with(files: &[(&str, &str)], default_restart: DefaultRestartCondition) -> Result<String, String> {
+        let settings = ComposeConversionSettings { default_restart, profiles: vec![] };
         let sources = ComposeSources::open(ComposeHost::with_files(files), &[], &[]).unwrap();
         let project = sources.load(true).and_then(|loaded| ComposeProject::read("shop", &sources, &settings, &loaded));
         project.map(|project| project.warnings.join("\n")).map_err(|error| format!("{error:#}"))
@@ -367,8 +383,15 @@ mod tests {
             let entry = format!("{key}: {example}");
             let entry = if place == Place::Port { format!("ports: [{{target: 80, {entry}}}]") } else { entry };
             let limit = "deploy: {resources: {limits: {cpus: 1}}}";
-            let text = format!("services: {{web: {{image: a, {entry}, {limit}}}}}");
-            let read = if place == Place::Volume { with("", &entry) } else { read(&[("compose.yaml", &text)]) };
+            let text = match place {
+                Place::TopLevel => format!("{entry}\nservices: {{web: {{image: a}}}}"),
+                _ => format!("services: {{web: {{image: a, {entry}, {limit}}}}}"),
+            };
+            let read = match place {
+                Place::Volume => with("", &entry),
+                Place::TopLevel => read_with(&[("compose.yaml", &text)], DefaultRestartCondition::OnFailure),
+                _ => read(&[("compose.yaml", &text)]),
+            };
             assert_eq!(read, Ok(String::new()), "{entry}");
         }
     }
@@ -395,6 +418,21 @@ mod tests {
         // Many files have an anchor with this name for their variables.
         assert_eq!(with_top_level("x-environment: {context: prod, MODE: strict}"), Ok(String::new()));
         assert_eq!(with_top_level("x-environments: {default: {context: prod}}"), Ok(String::new()));
+    }
+
+    #[test]
+    fn mistakes_in_the_keys_of_an_application_do_not_skip_a_rehearsal() {
+        for (entry, expected) in [
+            ("x-rehearsal: true", "did you mean x-rehearse?"),
+            ("x-patch: true", "did you mean x-patches?"),
+            ("x-rehearse:", "has no value"),
+            ("x-patches: {window: never}", "invalid schedule"),
+            ("x-patches: {windows: '@daily'}", "unknown key"),
+        ] {
+            let error = read(&[("compose.yaml", &format!("{entry}\nservices: {{a: {{image: a}}}}"))]).unwrap_err();
+            assert!(error.contains(expected), "{error}");
+        }
+        assert!(with("x-rehearse: true", "").unwrap_err().contains("at the top level"));
     }
 
     #[test]

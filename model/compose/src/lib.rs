@@ -18,6 +18,7 @@ mod interpolation;
 mod limits;
 mod merge;
 pub mod references;
+mod updates;
 pub mod value_files;
 pub mod values;
 pub mod variant;

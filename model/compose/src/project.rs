@@ -14,6 +14,7 @@ use skep_api_types::payload::PayloadSpec;
 use skep_api_types::volume::VolumeCreate;
 use skep_model::container::{Driver, MountKind, VolumeOptions};
 use skep_model::name::{fit_network_name, fit_object_name, scoped_service_name};
+use skep_model::preparation::PatchPolicy;
 use skep_model::preview::clone_name;
 use skep_model::{SecretBytes, ServiceMode};
 
@@ -22,14 +23,14 @@ use crate::builds::BuildSection;
 use crate::cluster_limits::{self, check_config, check_network, check_secret};
 use crate::document::{YamlField, YamlMapReader};
 use crate::extensions::shape::Keys as _;
-use crate::extensions::syntax::VolumeExtensions;
+use crate::extensions::syntax::{ProjectExtensions, VolumeExtensions};
 use crate::files::{ComposeSources, MergedComposeFiles};
 use crate::scope::{ComposeContext, ComposeConversionSettings, DEFAULT_NETWORK, DeclaredVolume, OVERLAY};
 use crate::service::{self, ComposeService};
 use crate::value_files::ValueFiles;
 use crate::variant::VariantKind;
 use crate::workloads::{self, Workload, WorkloadKind};
-use crate::{cluster_volume, dependencies, routes, start_order, volume_policies};
+use crate::{cluster_volume, dependencies, routes, start_order, updates, volume_policies};
 
 /// The definition of a stack.
 #[derive(Clone, Debug, Default)]
@@ -65,6 +66,10 @@ pub struct ComposeProject {
     pub per_replica: BTreeMap<String, bool>,
     /// The rule for the files that the client sends.
     pub value_files: ValueFiles,
+    /// The value of `x-rehearse`.
+    pub rehearses: bool,
+    /// The value of `x-patches`.
+    pub patches: Option<PatchPolicy>,
 }
 
 /// A network, secret, config or cluster volume.
@@ -154,6 +159,7 @@ impl ComposeProject {
         }
         let is_named = scope.networks.contains_key(DEFAULT_NETWORK);
         scope.networks.entry(DEFAULT_NETWORK.to_owned()).or_insert_with(|| format!("{stack}_{DEFAULT_NETWORK}"));
+        project.read_extensions(&scope, &YamlField { path: String::new(), node: &loaded.content }, &mut keys)?;
         keys.finish()?;
         project.read_services(&mut scope, &workloads, &services)?;
         project.volumes = scope.cluster_volumes(&project.services);
@@ -176,6 +182,27 @@ impl ComposeProject {
         project.files = scope.files.into_inner();
         project.generated_secrets = scope.generated_secrets.into_inner();
         Ok(project)
+    }
+
+    /// Takes Skep's keys for the whole application from `keys`, the keys of `top`. A preview has none of them.
+    fn read_extensions(
+        &mut self,
+        scope: &ComposeContext<'_>,
+        top: &YamlField<'_>,
+        keys: &mut YamlMapReader<'_>,
+    ) -> anyhow::Result<()> {
+        let ProjectExtensions { rehearse, patches } = ProjectExtensions::take(top, keys)?;
+        let patches = patches.as_ref().map(updates::patch_policy).transpose()?.flatten();
+        if !scope.settings.follows_compose() {
+            anyhow::ensure!(
+                !rehearse && patches.is_none(),
+                "x-rehearse and x-patches are not for stacks: use 'skep up'"
+            );
+        } else if !scope.variant.is_preview() {
+            self.rehearses = rehearse;
+            self.patches = patches;
+        }
+        Ok(())
     }
 
     /// Converts the workloads that are `enabled`, and sorts them by their dependencies.

@@ -9,7 +9,8 @@ use serde::Serialize;
 
 use crate::extensions::shape::{Key, Keys as _, Shape};
 use crate::extensions::syntax::{
-    PolicyExtensions, PortExtensions, ServiceExtensions, VolumeExtensions, command_key, environments_key,
+    PolicyExtensions, PortExtensions, ProjectExtensions, ServiceExtensions, VolumeExtensions, command_key,
+    environments_key,
 };
 
 /// The schema of Compose's own keys.
@@ -87,7 +88,9 @@ impl Schema {
                 ("configs", payloads()),
                 (environments.name, Self::of_key(&environments)),
             ]
-            .into(),
+            .into_iter()
+            .chain(ProjectExtensions::keys().iter().map(|key| (key.name, Self::of_key(key))))
+            .collect(),
             all_of: compose.into_iter().collect(),
             ..Self::default()
         }

@@ -175,7 +175,10 @@ impl Indexed for ManagedVolume {
 impl Indexed for Application {
     fn keys(&self) -> Vec<Key> {
         let is_changing = self.removal.is_some() || self.rollout.is_some() || !self.monitoring_windows.is_empty();
-        let is_testing = self.test_run().is_some() || self.backup_tests.scheduled.is_some();
+        let is_testing = self.test_run().is_some()
+            || self.backup_tests.scheduled.is_some()
+            || self.pending.is_some()
+            || self.patches.is_some();
         those_that_apply([
             (is_changing, Key::Changing),
             (is_testing, Key::Testing),

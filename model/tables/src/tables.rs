@@ -291,6 +291,12 @@ impl Tables {
         self.application(owner).is_some_and(|application| application.preview().is_some())
     }
 
+    /// Returns whether an owner is a preview or the copy of a rehearsal. Maintenance waits for neither.
+    #[must_use]
+    pub fn gives_way(&self, owner: Owner) -> bool {
+        self.application(owner).is_some_and(|application| application.preview().is_some() || application.is_rehearsal())
+    }
+
     /// Returns whether the cluster is a [drill](skep_model::BackupTarget::is_drill).
     #[must_use]
     pub fn is_drill(&self) -> bool {

@@ -139,6 +139,7 @@ impl Job<'_> {
     fn arguments(&self, subject: &str) -> Vec<String> {
         let spec = &self.source.spec;
         let mut words: Vec<String> = match &self.branch.preview {
+            None if self.branch.due_rebuild().is_some() => vec!["up".into(), "--no-deps".into()],
             None => vec!["up".into(), "--remove-orphans".into()],
             Some(name) => vec!["preview".into(), "up".into(), name.clone()],
         };
@@ -151,7 +152,7 @@ impl Job<'_> {
         if self.branch.confirmed.as_ref() == Some(&self.run.commit) {
             words.extend(self.branch.accepted_risks.iter().map(|risk| format!("--accept={risk}")));
         }
-        if self.branch.refreshed.as_ref() == Some(&self.run.commit) {
+        if self.branch.refreshed.as_ref() == Some(&self.run.commit) || self.branch.due_rebuild().is_some() {
             words.push("--refresh".to_owned());
         }
         words.extend(spec.files.iter().map(|file| format!("--file={file}")));
@@ -167,6 +168,11 @@ impl Job<'_> {
             // Without a permission, the error for the application's own data says how to get one.
             let from = grant.and_then(|grant| self.tables.application_name(Owner::Application(grant.source)));
             words.push(format!("--data-from={}", from.unwrap_or_else(|| self.application())));
+        }
+        if let Some(rebuild) = self.branch.due_rebuild() {
+            let prefix = format!("{}_", self.application());
+            words.push("--".to_owned());
+            words.extend(rebuild.services.iter().map(|name| name.trim_prefix(&prefix).to_owned()));
         }
         words
     }

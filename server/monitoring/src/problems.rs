@@ -263,6 +263,8 @@ fn explain_application(tables: &Tables, all: &[Problem], application: &skep_mode
     if application.current > 0 {
         summary += &format!(", at release {}", application.current);
         let newest = applications::releases(tables, application).pop().filter(|it| it.number != application.current);
+        let outcome =
+            if newest.is_some_and(|it| it.preparation.is_held) { "was not deployed" } else { "was rolled back" };
         if let Some((number, ReleaseState::Failed(failure))) = newest.map(|release| (release.number, &release.state))
             && problems.iter().all(|problem| problem.key.kind != ProblemKind::Rollback(number))
         {
@@ -270,11 +272,7 @@ fn explain_application(tables: &Tables, all: &[Problem], application: &skep_mode
                 Problem::new(&failure.cause).with_remedy(Remedy::run("When it is ready, deploy it again", "skep up"))
             };
             let then = failure.problem.as_deref().cloned().unwrap_or_else(plain);
-            problems.push(Problem {
-                title: format!("release {number} was rolled back"),
-                cause: then.to_string(),
-                ..then
-            });
+            problems.push(Problem { title: format!("release {number} {outcome}"), cause: then.to_string(), ..then });
         }
     }
     let mut notes = service_notes(tables, services_of(tables, application));

@@ -24,7 +24,7 @@ use skep_image_spec::name::with_default_tag;
 use skep_images::credentials::Credentials;
 use skep_manager_core::access::Rights;
 use skep_manager_core::applications::{
-    self, Deployment, DryRun, LocalTag, Readiness, RolloutOptions, ServiceRequest, WantedImage,
+    self, Deployment, DryRun, LocalTag, Readiness, Rehearse, RolloutOptions, ServiceRequest, WantedImage,
 };
 use skep_manager_core::control::Command;
 use skep_manager_core::outcome::Outcome;
@@ -84,6 +84,9 @@ pub(super) async fn inspect(
         described.objects.extend(tables.networks.find(key()).map(|it| format!("network {}", it.spec.name)));
         let current = applications::release(&tables, application, application.current);
         described.warnings = current.map(|current| current.warnings.clone()).unwrap_or_default();
+        if let Some(task) = described.rehearsal.as_ref().and_then(|rehearsal| rehearsal.failed_task) {
+            described.rehearsal_log = skep_monitoring::problems::last_lines(&state, &tables, &task.to_string()).await;
+        }
     }
     described.volumes = applications::volumes_of(&tables, application);
     let mounts = applications::services_of(&tables, application).flat_map(|service| service.spec.named_volumes());
@@ -141,6 +144,10 @@ pub fn describe_application(tables: &Tables, application: &Application) -> api::
         is_rolling_out: application.rollout.is_some(),
         releases: applications::releases(tables, application).into_iter().map(|found| describe(found)).collect(),
         services,
+        // A rehearsal that was cancelled or replaced has no result.
+        rehearsal: application.rehearsal.clone().filter(|rehearsal| {
+            rehearsal.result.is_some() || application.pending.as_ref().is_some_and(|it| it.id == rehearsal.operation)
+        }),
         is_removing: application.removal.is_some() || application.preview().is_some_and(|it| it.is_removing()),
         ..api::Application::default()
     }
@@ -155,6 +162,7 @@ fn describe(release: &Release) -> api::Release {
         reason: release.reason.clone(),
         state: release.state.clone(),
         risks: release.risks.clone(),
+        preparation: release.preparation.clone(),
     }
 }
 
@@ -336,6 +344,8 @@ pub(crate) async fn read_deployment(
         force_recreate: request.force_recreate,
         values: request.values,
         images,
+        rehearse: Rehearse::No,
+        patches: request.patches,
     })
 }
 
@@ -396,7 +406,6 @@ fn dry_run(
     warnings.dedup();
     let services = differences::compare(&dry_run.before, &dry_run.after, values);
     let changes = api::Changes {
-        release: 0,
         is_new: dry_run.is_needed,
         services,
         warnings,
@@ -405,7 +414,7 @@ fn dry_run(
         questions: dry_run.notes.questions.clone(),
         missing_seeds: dry_run.notes.missing_seeds.clone(),
         risks: dry_run.notes.risks.clone(),
-        rollback_target: None,
+        ..api::Changes::default()
     };
     Ok((dry_run, changes))
 }
@@ -458,14 +467,50 @@ pub(super) async fn deploy(
     Query(query): Query<ValuesQuery>,
     body: JsonBody,
 ) -> Result<Json<api::Changes>, ApiError> {
+    submit(state, caller, name, query.values(), body, Rehearse::No).await
+}
+
+#[derive(Default, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default)]
+pub(super) struct RehearseQuery {
+    /// Whether to deploy after a pass.
+    deploy: String,
+    /// Whether to show the values of variables, commands and labels. Only for admins.
+    values: String,
+}
+
+pub(super) async fn rehearse(
+    state: State,
+    caller: Caller,
+    Path(name): Path<String>,
+    Query(RehearseQuery { deploy, values }): Query<RehearseQuery>,
+    body: JsonBody,
+) -> Result<Json<api::Changes>, ApiError> {
+    let rehearse = if is_on(&deploy) { Rehearse::First } else { Rehearse::Only };
+    submit(state, caller, name, ValuesQuery { values }.values(), body, rehearse).await
+}
+
+async fn submit(
+    state: State,
+    caller: Caller,
+    name: String,
+    values: Values,
+    body: JsonBody,
+    rehearse: Rehearse,
+) -> Result<Json<api::Changes>, ApiError> {
     let manager = state.swarm.manager().await?;
     let tables = manager.read().await?;
     let request: api::DeployRequest = parse(&body)?;
     let ignores_volumes = request.ignores_docker_volumes;
     let mut deployment =
         Box::new(read_deployment(&state, &caller, &tables, name.clone(), request, Purpose::Deploy).await?);
+    if rehearse != Rehearse::No && (deployment.is_preview || !deployment.follows_compose) {
+        return Err(ApiError::bad_request("only a deployment of 'skep up' can be rehearsed, and no preview or stack"));
+    }
+    deployment.rehearse = rehearse;
     sign(&mut deployment.options.origin, &caller);
-    let (dry_run, mut changes) = dry_run(&tables, &caller, manager.node(), &deployment, query.values())?;
+    let (dry_run, mut changes) = dry_run(&tables, &caller, manager.node(), &deployment, values)?;
     let is_changed =
         |name: &str| changes.services.iter().any(|it| it.name == name && it.action != api::ServiceAction::Keep);
     let changed = deployment.services.iter().filter(|service| is_changed(&service.spec.name));
@@ -481,9 +526,13 @@ pub(super) async fn deploy(
         Outcome::Done
     };
     let tables = manager.read().await?;
-    let created = created_release(&tables, outcome);
-    let release = created.map_or_else(|| find(&tables, &name).map(|found| found.current), |new| Ok(new.number))?;
-    Ok(Json(api::Changes { release, is_new: created.is_some(), ..changes }))
+    let operation = services::created(outcome.clone());
+    let release = match created_release(&tables, outcome).map(|new| new.number).or(dry_run.notes.held_release) {
+        Some(number) => number,
+        None if rehearse == Rehearse::Only => 0,
+        None => find(&tables, &name)?.current,
+    };
+    Ok(Json(api::Changes { release, is_new: !operation.is_empty(), operation, ..changes }))
 }
 
 fn created_release(tables: &Tables, outcome: Outcome) -> Option<&Arc<Release>> {

@@ -79,6 +79,9 @@ routes! {
     /// Returns the changes that a deployment would make, and whether its tasks fit.
     post "/applications/{name}/plan" (DEPLOYER.when(Condition::OwnApplication)) => applications::plan
         [query: applications::ValuesQuery, body: api::application::DeployRequest, returns: api::application::Changes];
+    /// Tries a deployment on a copy of the application's data, and may deploy it after a pass.
+    post "/applications/{name}/rehearse" (DEPLOYER.when(Condition::OwnApplication)) => applications::rehearse
+        [query: applications::RehearseQuery, body: api::application::DeployRequest, returns: api::application::Changes];
     /// Creates a release with the spec of an earlier one.
     post "/applications/{name}/rollback" (DEPLOYER.when(Condition::OwnApplication)) => applications::roll_back
         [query: applications::ValuesQuery, body: api::application::RollbackRequest, returns: api::application::Changes];

@@ -73,12 +73,14 @@ impl ServiceCheck<'_> {
     async fn run(&self) -> anyhow::Result<Option<OutdatedImage>> {
         let deployed = &self.service.spec.task_template.container.image;
         let Some((tag, digest)) = deployed.split_once('@') else { return Ok(None) };
-        let outdated = |tag: &str, is_base| OutdatedImage {
+        let outdated = |tag: &str, is_base, digest| OutdatedImage {
             service: self.service.id,
             deployed: deployed.clone(),
             tag: familiar(tag).to_owned(),
             is_base,
             since: now(),
+            digest,
+            digest_since: now(),
         };
 
         // The managers have a copy of each image that is in no registry.
@@ -87,15 +89,21 @@ impl ServiceCheck<'_> {
         let is_published = local.iter().all(|image| image.published_in(&repository).any(|known| known == digest));
         let has_tag = tag.rsplit('/').next().is_some_and(|name| name.contains(':'));
         let is_pinned = self.service.spec.labels.get(WRITTEN_IMAGE_LABEL).is_some_and(|written| written.contains('@'));
-        if is_published && has_tag && !is_pinned && self.has_tag_moved(tag, digest, &local).await? {
-            return Ok(Some(outdated(tag, false)));
+        if is_published && has_tag && !is_pinned {
+            let latest = self.state.engine.images().transfer().digest_of(tag, &self.access(tag).await).await?;
+            if latest.as_deref() != Some(digest) && self.has_tag_moved(tag, digest, &local).await? {
+                // The digest becomes a part of a service's spec.
+                let latest = latest.filter(|text| text.parse::<Digest>().is_ok());
+                return Ok(Some(outdated(tag, false, latest.unwrap_or_default())));
+            }
         }
 
         // A new base only helps if the user builds the image.
         for image in local.iter().filter(|_| !is_published) {
             let Some(BaseImage { tag, id }) = self.state.engine.images().store().base_of(&image.id) else { continue };
-            if self.image_id(&tag, &image.platform()).await? != id {
-                return Ok(Some(outdated(&tag, true)));
+            let latest = self.image_id(&tag, &image.platform()).await?;
+            if latest != id {
+                return Ok(Some(outdated(&tag, true, latest.to_string())));
             }
         }
         Ok(None)
@@ -104,12 +112,7 @@ impl ServiceCheck<'_> {
     /// Returns whether `tag` stands for another image than `digest`, on a platform on which the service has tasks. The index
     /// of an official image also changes with each build for another platform.
     async fn has_tag_moved(&self, tag: &str, digest: &str, local: &[Image]) -> anyhow::Result<bool> {
-        let platforms = self.platforms();
-        let transfer = self.state.engine.images().transfer();
-        if platforms.is_empty() || transfer.has_digest(tag, digest, &self.access(tag).await).await? {
-            return Ok(false);
-        }
-        for platform in platforms {
+        for platform in self.platforms() {
             let in_use = match local.iter().find(|image| image.architecture == platform.architecture) {
                 Some(image) => image.id.clone(),
                 None => self.image_id(&format!("{}@{digest}", repository(tag)), &platform).await?,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use rand::seq::IteratorRandom as _;
 use skep_manager_core::applications::adoptions::AdoptionRequest;
 use skep_manager_core::applications::backup_tests::TestCommand;
-use skep_manager_core::applications::{self, Deployment, RolloutOptions, ServiceRequest};
+use skep_manager_core::applications::{self, Deployment, Rehearse, RolloutOptions, ServiceRequest};
 use skep_manager_core::control::{Command, ServiceChange};
 use skep_manager_core::managed_volumes::{RestoreScope, VolumeCommand};
 use skep_manager_core::nodes::reboots::RebootCommand;
@@ -14,7 +14,7 @@ use skep_model::backup_test::TestSpec;
 use skep_model::container::Mount;
 use skep_model::owner::NAMESPACE_LABEL;
 use skep_model::reboot::RebootOptions;
-use skep_model::service::UpdateConfig;
+use skep_model::service::{Dependency, DependencyCondition, UpdateConfig};
 use skep_model::units::{ByteSize, Nanos};
 use skep_model::{NodeId, NodeRole, NodeSpec, ServiceMode, ServiceSpec};
 use skep_raft_store::Tables;
@@ -30,7 +30,9 @@ const TIMEOUT: Nanos = Nanos::from_secs(40);
 
 /// The shape of the application. It always has a database, and a migration.
 #[derive(Clone, Copy)]
-pub(super) struct Project {
+pub(crate) struct Project {
+    /// Whether the web services wait for the migration, and deployments are rehearsed.
+    rehearses: bool,
     has_standby: bool,
     /// The number of other services, and the number of their replicas.
     services: u32,
@@ -45,6 +47,7 @@ impl Project {
     pub(super) fn random() -> Self {
         let habits = (0..rand::random_range(0..3)).fold(u32::MAX, |bits, _| bits & rand::random::<u32>());
         Self {
+            rehearses: rand::random_ratio(1, 3),
             has_standby: rand::random(),
             services: rand::random_range(1..=2),
             replicas: rand::random_range(1..=2),
@@ -53,7 +56,11 @@ impl Project {
         }
     }
 
-    pub(super) fn deploy(self, tables: &Tables, version: u64) -> Command {
+    pub(crate) fn with_rehearsals() -> Self {
+        Self { rehearses: true, has_standby: false, ..Self::random() }
+    }
+
+    pub(crate) fn deploy(self, tables: &Tables, version: u64) -> Command {
         let mut database = data::database(true);
         database.volume_policies.retain(|_| self.has_standby);
         // The label makes the volume a part of the application, which `down --volumes` removes.
@@ -75,9 +82,16 @@ impl Project {
                     ..Mount::default()
                 });
             }
+            web.depends_on.extend(self.rehearses.then(|| Dependency {
+                service: format!("{APPLICATION}_migrate"),
+                condition: DependencyCondition::ServiceCompletedSuccessfully,
+                optional: false,
+                restart: false,
+            }));
             specs.push(web);
         }
-        Command::Deploy { deployment: Box::new(deployment(tables, APPLICATION, specs)) }
+        let rehearse = if self.rehearses { Rehearse::First } else { Rehearse::No };
+        Command::Deploy { deployment: Box::new(Deployment { rehearse, ..deployment(tables, APPLICATION, specs) }) }
     }
 }
 

@@ -109,7 +109,7 @@ async fn watch(client: &Client, application: &str, id: &str) -> anyhow::Result<T
                 TestPhase::Restoring => format!("Restoring the backups into the temporary application {}", run.name),
                 TestPhase::Starting => "Waiting until its services are healthy".to_owned(),
                 TestPhase::Checking => "Running the command".to_owned(),
-                TestPhase::Removing => format!("Removing {}", run.name),
+                TestPhase::Removing | TestPhase::Switching => format!("Removing {}", run.name),
             };
             display.show(id, &text);
             if run.phase == TestPhase::Removing && since.elapsed() > REMOVAL_TIMEOUT {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_model::anonymous_volumes::without_replica;
+use skep_model::backup_test::TestPhase;
 use skep_model::name::check_object_name;
 use skep_model::owner::{Author, NAMESPACE_LABEL};
 use skep_model::preview::Preview;
@@ -151,6 +152,7 @@ pub(crate) fn is_in_use(tables: &Tables, application: &Application) -> bool {
         || tables.managed_volumes.has(key())
         || tables.git_sources.has(key())
         || !application.registry_logins.is_empty()
+        || application.test_run().is_some_and(|run| run.phase == TestPhase::Switching)
         || application.preview().is_some_and(|preview| !preview.is_removing())
         || previews_of(tables, application.id).next().is_some()
 }

@@ -7,6 +7,7 @@ use skep_model::application::ApplicationKind;
 use skep_model::budget::Budget;
 use skep_model::name::fit_object_name;
 use skep_model::preview::PreviewLimits;
+use skep_model::units::ByteSize;
 use skep_model::{AddressRules, Application, Owner};
 use skep_tables::{Key, Tables};
 
@@ -29,10 +30,21 @@ pub fn of<'a>(tables: &'a Tables, application: &Application) -> Option<&'a Previ
     Some(&tables.applications.get(original)?.preview_settings.as_ref()?.limits)
 }
 
-/// Returns the budget for the containers of an owner, if it is a preview.
+/// Returns the budget for the containers of an owner, if it is a preview or the copy of a rehearsal.
 #[must_use]
 pub fn budget(tables: &Tables, owner: Owner) -> Option<Budget> {
     let application = tables.application(owner)?;
+    if application.is_rehearsal() {
+        // With any budget, nodes prefer production's CPU time and disk space. Internal networks isolate the copy, and its
+        // images come from wherever those of production do.
+        let allowed = ["0.0.0.0/0", "::/0"].map(|range| range.parse().expect("the range is valid")).into();
+        return Some(Budget {
+            group: application.id.to_string(),
+            disk: ByteSize(i64::MAX),
+            allowed,
+            ..Budget::default()
+        });
+    }
     let limits = of(tables, application)?;
     Some(Budget {
         group: application.id.to_string(),

@@ -6,13 +6,16 @@
 //!
 //! A failure leads straight to `Removing`. The result is stored in the original application on entering that phase.
 //!
-//! A preview gets its data in the same steps. It stores the result itself, and keeps the volumes (ADR 76).
+//! A preview gets its data in the same steps. It stores the result itself, and keeps the volumes (ADR 76). The copy of a
+//! rehearsal goes to `Switching` with each result, and `preparation` decides what follows (ADR 112).
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_model::application::ApplicationKind;
-use skep_model::backup_test::{ScheduledTest, TEST_TIMEOUT_DEFAULT, TestPhase, TestResult, TestRun, TestSpec};
+use skep_model::application::{ApplicationKind, TIMEOUT_DEFAULT};
+use skep_model::backup_test::{
+    RehearsedVersion, ScheduledTest, TEST_TIMEOUT_DEFAULT, TestPhase, TestResult, TestRun, TestSpec,
+};
 use skep_model::name::scoped_service_name;
 use skep_model::operation::OperationResult;
 use skep_model::owner::Grants;
@@ -27,7 +30,7 @@ use skep_model::{
 };
 use skep_tables::{Key, Tables, Transaction};
 
-use crate::applications::{Readiness, progress, temporary};
+use crate::applications::{Readiness, progress, rollout, temporary};
 use crate::managed_volumes;
 use crate::outcome::{ControlError, Outcome};
 use crate::plan::draft::Draft;
@@ -94,7 +97,9 @@ pub(crate) fn execute(
 
 /// Ends a test without a result. The preparation of a preview's data fails instead.
 pub(crate) fn cancel(draft: &mut Draft<'_>, id: OperationId, cause: &str) -> Result<(), ControlError> {
-    let Some(copy) = draft.base().applications.find(Key::Testing).find(|copy| batch_of(copy.id) == id) else {
+    let Some(copy) =
+        draft.base().applications.find(Key::Testing).find(|copy| batch_of(copy.id) == id && !copy.is_rehearsal())
+    else {
         return Ok(());
     };
     match copy.test_run().filter(|run| run.phase != TestPhase::Removing) {
@@ -107,7 +112,8 @@ pub(crate) fn cancel(draft: &mut Draft<'_>, id: OperationId, cause: &str) -> Res
 /// Returns the temporary copies that exist for tests of an application.
 pub fn runs<'a>(tables: &'a Tables, original: &Application) -> Vec<(&'a Application, &'a TestRun)> {
     let copies = tables.applications.find(Key::Testing);
-    let copies = copies.filter(|copy| copy.original() == Some(original.id) && copy.preview().is_none());
+    let copies =
+        copies.filter(|copy| copy.original() == Some(original.id) && copy.preview().is_none() && !copy.is_rehearsal());
     copies.filter_map(|copy| Some((&**copy, copy.test_run()?))).collect()
 }
 
@@ -143,7 +149,7 @@ pub(crate) fn check_spec<'a>(
     }
 }
 
-fn writes_to_volume(service: &Service) -> bool {
+pub(super) fn writes_to_volume(service: &Service) -> bool {
     service.spec.task_template.container.mounts.iter().any(|mount| mount.local_volume().is_some() && !mount.read_only)
 }
 
@@ -151,7 +157,8 @@ fn writes_to_volume(service: &Service) -> bool {
 fn start(draft: &mut Draft<'_>, original: &Application, id: ApplicationId, spec: TestSpec) -> Result<(), ControlError> {
     let tables = draft.base();
     check_spec(tables, original, &spec)?;
-    let copy = temporary::create(draft, original, id, TestRun::new(spec.clone(), draft.now()))?;
+    let empty = temporary::create(draft, original, id, TestRun::new(spec.clone(), draft.now()))?;
+    let copy = temporary::fill(draft, original, empty)?;
     start_restore(draft, original, copy, spec)
 }
 
@@ -170,6 +177,11 @@ pub(crate) fn start_restore(
     let run =
         TestRun { backup_time: restores.backup_time, omissions: copy.omissions, ..TestRun::new(spec, draft.now()) };
     draft.put(copy.application.with_test_run(run))?;
+    check_size(draft)
+}
+
+/// Fails if the transaction that fills a copy would be too large.
+pub(super) fn check_size(draft: &Draft<'_>) -> Result<(), ControlError> {
     if encoding::encode(&draft.transaction()).len() > 2 * ENTRY_LEN_MAX {
         return Err(ControlError::invalid("its secrets and configs are too large to be copied"));
     }
@@ -177,7 +189,7 @@ pub(crate) fn start_restore(
 }
 
 /// Returns the batch of the operations of a test.
-fn batch_of(test: ApplicationId) -> OperationId {
+pub(super) fn batch_of(test: ApplicationId) -> OperationId {
     OperationId::from_u128(u128::from_be_bytes(test.to_bytes()))
 }
 
@@ -254,19 +266,26 @@ fn advance(
     let tables = draft.base();
     let now = draft.now();
     let limit = run.spec.timeout.unwrap_or(TEST_TIMEOUT_DEFAULT).duration();
-    let (progress, timeout) = match run.phase {
+    let (start, timeout) = match (run.phase, run.rehearses) {
+        (TestPhase::Restoring, _) => (run.since, RESTORE_TIMEOUT),
+        (TestPhase::Starting, Some(RehearsedVersion::New(Some(timeout)))) => (run.since, timeout.duration()),
+        (TestPhase::Starting, Some(RehearsedVersion::New(None))) => {
+            rollout::progress_deadline(run.since, TIMEOUT_DEFAULT, &progress(tables, copy, now))
+        }
+        _ => (run.since, limit),
+    };
+    let progress = match run.phase {
         TestPhase::Removing => return remove(draft, copy, run, wakeup),
+        TestPhase::Switching => return Ok(()),
         _ if copy.preview().is_some() && !may_get_data(tables, copy) => {
             return end(draft, copy, run, Some("an admin has taken the permission back".to_owned()), None);
         }
-        TestPhase::Restoring => (of_operations(tables, copy, "the restore"), RESTORE_TIMEOUT),
-        TestPhase::Starting => {
-            (of_services(tables, copy, wakeup.has_passed(run.since, limit, now), now, wakeup), limit)
-        }
-        TestPhase::Checking => (of_operations(tables, copy, "the command"), limit),
+        TestPhase::Restoring => of_operations(tables, copy, "the restore"),
+        TestPhase::Starting => of_services(tables, copy, wakeup.has_passed(start, timeout, now), now, wakeup),
+        TestPhase::Checking => of_operations(tables, copy, "the command"),
     };
     match (progress, run.phase) {
-        (Progress::Waiting(reason, task), _) if wakeup.has_passed(run.since, timeout, now) => {
+        (Progress::Waiting(reason, task), _) if wakeup.has_passed(start, timeout, now) => {
             end(draft, copy, run, Some(format!("timed out after {}: {reason}", describe_duration(timeout))), task)
         }
         (Progress::Waiting(..), _) => Ok(()),
@@ -350,7 +369,9 @@ fn original_runs(tables: &Tables, copy: &Application, copied: &Service) -> bool 
     let Some(original) = copy.original().and_then(|id| tables.applications.get(id)) else { return false };
     let found = services_of(tables, original)
         .find(|service| temporary::service_name(original, &copy.name, &service.spec.name) == copied.spec.name);
-    found.is_some_and(|service| tables.tasks_of_service(service.id).any(|task| task.status.state == TaskState::Running))
+    found
+        .filter(|service| !service.spec.mode.is_job())
+        .is_some_and(|service| tables.tasks_of_service(service.id).any(|task| task.status.state == TaskState::Running))
 }
 
 fn start_command(draft: &mut Draft<'_>, copy: &Application, run: &TestRun) -> Result<(), ControlError> {
@@ -377,7 +398,7 @@ fn enter(draft: &mut Draft<'_>, copy: &Application, run: &TestRun, phase: TestPh
     draft.put(copy.with_test_run(TestRun { phase, since: draft.now(), ..run.clone() }))
 }
 
-fn begin_removal(
+pub(super) fn begin_removal(
     draft: &mut Draft<'_>,
     copy: &Application,
     run: &TestRun,
@@ -396,6 +417,14 @@ fn end(
     failed_task: Option<TaskId>,
 ) -> Result<(), ControlError> {
     let outcome = error.clone().map_or(OperationResult::Succeeded, OperationResult::Failed);
+    if run.rehearses.is_some() {
+        return enter(
+            draft,
+            copy,
+            &TestRun { result: Some(outcome), failed_task, ..run.clone() },
+            TestPhase::Switching,
+        );
+    }
     if let Some(preview) = copy.preview() {
         let data = error.map_or(PreviewData::Backup(run.backup_time), PreviewData::Failed);
         let ended = copy.with_preview(Preview { data, ..preview.clone() });
@@ -427,8 +456,9 @@ fn remove(
         None => temporary::remove(draft, copy)?,
         Some(preview) => clear_preview(draft, copy, preview)?,
     };
+    let id = if run.rehearses.is_some() { crate::operations::preview_removal_id(copy.id) } else { batch_of(copy.id) };
     match run.result.clone() {
-        Some(result) if is_done => crate::operations::end_in(draft, batch_of(copy.id), result),
+        Some(result) if is_done => crate::operations::end_in(draft, id, result),
         Some(_) | None => Ok(()),
     }
 }

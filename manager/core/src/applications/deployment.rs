@@ -7,25 +7,45 @@ use skep_model::application::{
     ApplicationSpec, Fallback, RELEASES_MAX, ReleaseReason, ReleaseState, Rollout, TIMEOUT_DEFAULT,
 };
 use skep_model::owner::{Author, Trust};
+use skep_model::preparation::{PendingChange, Preparation};
 use skep_model::risk::{Risk, RiskKind, RiskState};
 use skep_model::user::Principal;
-use skep_model::{Application, Meta, ObjectKey, Release, ReleaseId, Service, Task, TaskState, Timestamp};
-use skep_tables::Tables;
+use skep_model::{
+    Application, ClusterVersion, Meta, ObjectKey, Release, ReleaseId, Service, Task, TaskState, Timestamp,
+};
+use skep_tables::{Tables, Transaction};
 
-use super::request::{self, Deployment, Notes, RolloutOptions, ServiceRequest};
+use super::request::{self, Deployment, Notes, Rehearse, RolloutOptions, ServiceRequest};
 use super::services::{self, Direction};
 use super::{directories, internal_networks, monitoring, predecessors, sharing, versions};
 use crate::access::ownership::{deployers, ensure_application};
 use crate::access::{self, Rights, owned_images};
 use crate::managed_volumes::rename;
-use crate::operations;
 use crate::outcome::{ControlError, ControlErrorKind};
 use crate::plan::draft::Draft;
-use crate::queries::releases::{release, releases, services_of};
+use crate::queries::releases::{applied_releases, release, releases, services_of};
 use crate::risks::{self, Change, Source};
 use crate::services::host_names;
 use crate::services::orchestrator::readiness::{self, Readiness};
 use crate::services::orchestrator::single_runs;
+use crate::{operations, routes};
+
+/// Returns the transaction that carries out a deployment as the release `id`.
+pub(crate) fn transaction_for(
+    tables: &Tables,
+    principal: Principal,
+    id: ReleaseId,
+    deployment: &Deployment,
+    now: Timestamp,
+) -> Result<(Transaction, Notes), ControlError> {
+    let rights = Rights::of(tables, principal, now)?;
+    let mut draft = Draft::new(tables, now);
+    let mut notes = Notes::default();
+    deploy(&mut draft, &rights, principal, id, deployment, &mut notes)?;
+    let transaction = rights.finish(draft)?;
+    routes::check(tables, &transaction)?;
+    Ok((transaction, notes))
+}
 
 /// Creates the release `id`, unless the application already runs this spec, or is on its way to it.
 pub(crate) fn deploy(
@@ -113,12 +133,35 @@ pub(crate) fn deploy(
         notes.risks.retain(|risk| risk.kind != RiskKind::LostMount);
     }
 
+    if let Some(number) = repeated_held_release(draft, &application, deployment, &next) {
+        notes.held_release = Some(number);
+        *draft = Draft::new(tables, draft.now());
+        return Ok(());
+    }
+
     // The release copies its fallback from the state before the renames, so these come last.
     let risks = notes.risks.clone();
     let new = NewRelease { id, spec: next, reason: ReleaseReason::Deployment, services: watched, risks };
     release_changes(draft, &application, deployment, &spec, new)?;
     skip_unselected_dependencies(draft, deployment)?;
     kept.renamed.iter().try_for_each(|(old, new)| rename::update_specs(draft, old, new))
+}
+
+/// Returns the number of the release that waits for its backup or its rehearsal, if the user only wants to watch it.
+fn repeated_held_release(
+    draft: &Draft<'_>,
+    application: &Application,
+    deployment: &Deployment,
+    next: &ApplicationSpec,
+) -> Option<u64> {
+    let pending = application.pending.as_ref().filter(|it| matches!(it.change, PendingChange::Deployment(_)))?;
+    let asks_for_more =
+        deployment.force || !deployment.force_recreate.is_empty() || deployment.rehearse == Rehearse::Only;
+    // `--rehearse` must not seem to succeed through a release that has no rehearsal.
+    let is_rehearsed = application.rehearsal.as_ref().is_some_and(|rehearsal| rehearsal.operation == pending.id);
+    let is_same = pending.fingerprint == versions::fingerprint(draft.tables(), next);
+    let held = draft.base().releases.get(pending.id)?;
+    (is_same && !asks_for_more && (is_rehearsed || deployment.rehearse == Rehearse::No)).then_some(held.number)
 }
 
 /// Lets a changed service start at once if the user has left out all of its dependencies, as with `--no-deps`.
@@ -157,6 +200,9 @@ pub(super) fn find_risks(
         Source::Files { project: &deployment.project, answered: &deployment.answers.keys().cloned().collect() };
     let change = Change { before: draft.base(), after: draft.tables(), application, running, next, source };
     let mut found = risks::find(&change);
+    if deployment.rehearse == Rehearse::First && deployment.accepts(RiskKind::NoRehearsal) {
+        found.push(Risk::new(RiskKind::NoRehearsal, "", "The release is not rehearsed.".to_owned()));
+    }
     risks::accept(&mut found, &deployment.options.accepted);
     if !deployment.follows_compose || !deployment.answers_questions {
         found.iter_mut().filter(|risk| risk.state == RiskState::Open).for_each(|risk| risk.state = RiskState::Reported);
@@ -164,7 +210,7 @@ pub(super) fn find_risks(
     found
 }
 
-/// Stores what the next deployment needs to compare its project with this one.
+/// Stores what the next deployment needs to compare its project with this one, and the project's `x-patches`.
 fn remember_project(
     draft: &mut Draft<'_>,
     application: &Application,
@@ -183,6 +229,12 @@ fn remember_project(
     changed.repositories.extend(project.repository.iter().cloned());
     let digests = project.directories.iter().filter_map(|found| Some((found.path.clone(), found.digest.clone()?)));
     changed.directory_digests.extend(digests);
+    if let Some(policy) = deployment.patches.as_ref().filter(|_| !deployment.is_preview) {
+        let version = draft.base().require_version(ClusterVersion::REHEARSALS, "x-patches");
+        version.map_err(|error| ControlError::invalid(error.to_string()))?;
+        policy.schedule().next_after(draft.now())?;
+    }
+    changed.patches = deployment.patches.clone().filter(|_| !deployment.is_preview);
     if changed == **before { Ok(()) } else { draft.put(changed) }
 }
 
@@ -233,7 +285,8 @@ fn release_changes(
 
     if !deployment.force {
         operations::require_claims(tables, &operations::deployment_of(application)).map_err(|error| {
-            let hint = if application.rollout.is_some() { ". To deploy anyway, add --replace" } else { "" };
+            let is_deploying = application.rollout.is_some() || application.pending.is_some();
+            let hint = if is_deploying { ". To deploy anyway, add --replace" } else { "" };
             ControlError::new(error.reason, format!("{error}{hint}"))
         })?;
         check_no_newer_release(tables, application, deployment.based_on)?;
@@ -324,7 +377,7 @@ fn check_no_interrupted_job(draft: &Draft<'_>, application: &Application) -> Res
 }
 
 fn check_no_newer_release(tables: &Tables, application: &Application, based_on: u64) -> Result<(), ControlError> {
-    let Some(newer) = releases(tables, application).pop().filter(|newest| newest.number > based_on) else {
+    let Some(newer) = applied_releases(tables, application).pop().filter(|newest| newest.number > based_on) else {
         return Ok(());
     };
     let user = &newer.origin.user;
@@ -421,11 +474,18 @@ pub(super) fn start_release(
         risks,
         warnings: options.warnings.clone(),
         failing_before,
+        preparation: Preparation::default(),
     })?;
     let needed = rollout.fallback.as_ref().map(|fallback| fallback.release);
     // The deployment may have changed the application's trust and grants.
     let changed = draft.tables().applications.get(application.id).map_or(application, AsRef::as_ref);
-    draft.put(Application { current: number, rollout: Some(rollout), removal: None, ..changed.clone() })?;
+    draft.put(Application {
+        current: number,
+        rollout: Some(rollout),
+        removal: None,
+        pending: None,
+        ..changed.clone()
+    })?;
 
     let last_good = earlier.iter().rfind(|release| release.state == ReleaseState::Succeeded).map(|good| good.number);
     // The target stays, so that the user can repeat a rollback in the other way.

@@ -7,11 +7,11 @@ use skep_model::application::{ApplicationService, ApplicationSpec};
 use skep_model::one_off::OneOffSpec;
 use skep_model::user::Principal;
 use skep_model::{Application, Release, ReleaseId, ServiceId, Timestamp};
-use skep_tables::{Tables, Transaction};
+use skep_tables::Tables;
 
-use super::deployment::deploy;
+use super::deployment::transaction_for;
 use super::request::{Deployment, Notes, RolloutOptions};
-use super::{rollback, runs, services};
+use super::{preparation, rollback, runs, services};
 use crate::access::Rights;
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
@@ -48,10 +48,12 @@ pub fn dry_run(
     deployment: &Deployment,
     now: Timestamp,
 ) -> Result<DryRun, ControlError> {
-    let (transaction, notes) = transaction_for(tables, principal, deployment, now)?;
+    let id = ReleaseId::random();
+    let (transaction, mut notes) = transaction_for(tables, principal, id, deployment, now)?;
     let is_needed = !transaction.is_empty();
     let mut after = tables.clone();
     after.apply_to_copy(transaction)?;
+    preparation::describe(tables, &after, id, deployment, &mut notes, now)?;
     let name = &deployment.application;
     let application = after.applications.by_name(name).ok_or_else(|| ControlError::not_found("application", name))?;
     Ok(DryRun {
@@ -114,22 +116,6 @@ pub fn dry_run_rollback(
     let mut draft = Draft::new(tables, now);
     let release = rollback::roll_back(&mut draft, ReleaseId::random(), name, to, options)?;
     routes::check(tables, &rights.finish(draft)?).map(|()| release)
-}
-
-/// Returns the transaction that carries out a deployment.
-pub(crate) fn transaction_for(
-    tables: &Tables,
-    principal: Principal,
-    deployment: &Deployment,
-    now: Timestamp,
-) -> Result<(Transaction, Notes), ControlError> {
-    let rights = Rights::of(tables, principal, now)?;
-    let mut draft = Draft::new(tables, now);
-    let mut notes = Notes::default();
-    deploy(&mut draft, &rights, principal, ReleaseId::random(), deployment, &mut notes)?;
-    let transaction = rights.finish(draft)?;
-    routes::check(tables, &transaction)?;
-    Ok((transaction, notes))
 }
 
 impl DryRun {

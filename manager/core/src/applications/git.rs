@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_model::git::{CommitFacts, GitBranch, GitCheck, GitRunId, GitRunState};
+use skep_model::git::{CommitFacts, GitBranch, GitCheck, GitRunId, GitRunState, Rebuild};
 use skep_model::user::Principal;
 use skep_model::{Application, ApplicationId, Extensible, GitSource, GitSourceId, Owner, Timestamp};
 use skep_tables::{Key, Tables};
@@ -64,6 +64,12 @@ pub fn source_of(tables: &Tables, application: ApplicationId) -> Option<&Arc<Git
     tables.git_sources.find(Key::Owner(Owner::Application(application))).next()
 }
 
+/// Returns the rebuild for which `principal` deploys, if it is the deployer of an application's repository.
+pub(crate) fn rebuild_by(tables: &Tables, application: ApplicationId, principal: Principal) -> Option<&Rebuild> {
+    let source = source_of(tables, application).filter(|source| principal == Principal::User(source.deployer))?;
+    source.branches.get(&source.spec.branch)?.due_rebuild()
+}
+
 /// Returns the application that runs a branch. A preview may not exist.
 #[must_use]
 pub fn target<'a>(tables: &'a Tables, source: &GitSource, branch: &GitBranch) -> Option<&'a Arc<Application>> {
@@ -93,6 +99,7 @@ pub(crate) fn report(draft: &mut Draft<'_>, id: GitSourceId, report: GitReport) 
         GitReport::End { run, state, facts } => runs::end(draft.base(), &mut source, run, state, facts, draft.now()),
     }
     runs::end_operations(draft, found, &source)?;
+    runs::end_rebuild(draft, &mut source)?;
     draft.put(source).map(|()| Outcome::Done)
 }
 

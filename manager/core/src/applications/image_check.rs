@@ -13,6 +13,7 @@ use skep_model::{Application, Cluster, Extensible, Service, ServiceId, Timestamp
 use skep_tables::{Tables, Transaction};
 
 use super::git::source_of;
+use super::preparation::patches;
 use crate::outcome::Outcome;
 use crate::plan::alert_events;
 use crate::queries::releases::{release, releases};
@@ -75,7 +76,9 @@ pub(crate) fn record(tables: &Tables, tx: &mut Transaction, result: CheckResult,
         BTreeMap::from_iter(before.outdated.iter().filter(still_applies).map(|old| (old.service, old.clone())));
     for new in result.outdated {
         let old = before.outdated.iter().find(|old| old.service == new.service && old.tag == new.tag);
-        findings.insert(new.service, OutdatedImage { since: old.map_or(now, |old| old.since), ..new });
+        let since = old.map_or(now, |old| old.since);
+        let digest_since = old.filter(|old| old.digest == new.digest).map_or(now, |old| old.digest_since);
+        findings.insert(new.service, OutdatedImage { since, digest_since, ..new });
     }
 
     let mut check = ImageCheck {
@@ -91,7 +94,7 @@ pub(crate) fn record(tables: &Tables, tx: &mut Transaction, result: CheckResult,
             key: ProblemKey::new(ProblemSubject::Cluster, ProblemKind::OutdatedImages),
             title: "newer images are available".to_owned(),
             evidence: sentences,
-            ..Problem::new("they often contain security fixes, and Skep does not deploy them by itself")
+            ..Problem::new("they often contain security fixes, and Skep only deploys them by itself with x-patches")
         };
         alert_events::queue(tables, tx, &summary);
     }
@@ -118,7 +121,11 @@ fn describe(tables: &Tables, findings: &[OutdatedImage]) -> Vec<String> {
         let Some(service) = service_of(tables, found) else { continue };
         let name = tables.application_name(service.owner).unwrap_or(&service.spec.name);
         let role = if found.is_base { "the base image " } else { "" };
-        let images = groups.entry((name, remedy(tables, service, found))).or_default();
+        let mut remedy = remedy(tables, service, found);
+        if let Some(application) = tables.application(service.owner) {
+            remedy = patches::with_outlook(tables, application, found, remedy);
+        }
+        let images = groups.entry((name, remedy)).or_default();
         images.insert(format!("{role}{} (since {:.10})", found.tag, found.since.to_string()));
     }
     let sentences = groups.into_iter().map(|((name, remedy), images)| {

@@ -53,6 +53,9 @@ pub(crate) fn start(
     tx.update(Application {
         current: 0,
         rollout: None,
+        pending: None,
+        rehearsal: None,
+        patches: None,
         monitoring_windows: Vec::new(),
         removal: Some(Removal { operation, volumes }),
         images: Vec::new(),

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use skep_model::application::{ApplicationService, ApplicationSpec, Origin};
 use skep_model::container::{Mount, MountKind};
 use skep_model::owner::Author;
+use skep_model::preparation::PatchPolicy;
 use skep_model::project::{Project, UsedValues, VolumeQuestion};
-use skep_model::risk::{Risk, RiskId};
+use skep_model::risk::{Risk, RiskId, RiskKind};
 use skep_model::service::{UpdateConfig, UpdateOrder};
 use skep_model::units::Nanos;
 use skep_model::{
@@ -70,6 +71,22 @@ pub struct Deployment {
     pub values: Option<UsedValues>,
     /// The images that the manager has just got for a deployer or a preview.
     pub images: Vec<skep_model::owned_image::OwnedImage>,
+    #[added]
+    pub rehearse: Rehearse,
+    /// The value of `x-patches`.
+    #[added]
+    pub patches: Option<PatchPolicy>,
+}
+
+/// Whether a deployment is tried on a copy of the data.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible)]
+pub enum Rehearse {
+    #[default]
+    No,
+    /// It is deployed after a pass.
+    First,
+    /// It is not deployed at all.
+    Only,
 }
 
 /// A service of a [`Deployment`].
@@ -126,6 +143,8 @@ pub struct Notes {
     /// The paths of the project's directories whose content the client has to upload.
     pub missing_seeds: BTreeSet<String>,
     pub risks: Vec<Risk>,
+    /// The number of the release that already has this deployment, and waits for its backup or its rehearsal.
+    pub held_release: Option<u64>,
 }
 
 impl Notes {
@@ -271,6 +290,11 @@ pub(super) fn complete(
 }
 
 impl Deployment {
+    /// Returns whether the user accepts a risk that has no subject.
+    pub(super) fn accepts(&self, kind: RiskKind) -> bool {
+        self.options.accepted.iter().any(|risk| risk.kind == kind)
+    }
+
     /// Returns whether the user's files have the service with this name.
     pub(super) fn contains(&self, name: &str) -> bool {
         self.unselected.contains(name) || self.services.iter().any(|service| service.spec.name == name)

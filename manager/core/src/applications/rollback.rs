@@ -7,7 +7,8 @@ use skep_model::application::{
     ApplicationService, ApplicationSpec, AutomaticRollback, Fallback, Origin, ReleaseFailure, ReleaseReason,
     ReleaseState, Rollout, TIMEOUT_DEFAULT,
 };
-use skep_model::risk::{Risk, RiskKind};
+use skep_model::preparation::PendingChange;
+use skep_model::risk::{Risk, RiskKind, RiskState};
 use skep_model::units::Nanos;
 use skep_model::{Application, Release, ReleaseId, SecretId, Service, ServiceSpec, TaskState};
 use skep_tables::Tables;
@@ -19,7 +20,7 @@ use super::versions;
 use crate::access::confinement;
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
-use crate::queries::releases::{release, releases, services_of};
+use crate::queries::releases::{applied_releases, release, releases, services_of};
 use crate::risks::{self, Change, Source};
 use crate::services::service_state;
 
@@ -41,6 +42,12 @@ pub(crate) fn roll_back(
             "application {name} has no {missing}: see 'skep releases -p {name}'"
         )));
     };
+    if target.preparation.is_held {
+        let number = target.number;
+        return Err(ControlError::invalid(format!(
+            "release {number} of {name} has never run: deploy it with 'skep up'"
+        )));
+    }
 
     let running = services::running_spec(tables, application);
     let (reason, wanted) = if options.code_only {
@@ -62,12 +69,26 @@ pub(crate) fn roll_back(
             risks.push(risks::of_earlier_secret(secret));
         }
     }
+    // The user may have restored the earlier data, or be about to.
+    if let Some(sentence) = without_way_back(tables, application, target.number) {
+        let sentence = format!("It may only work after a restore, because {sentence}.");
+        risks.push(Risk { state: RiskState::Reported, ..Risk::new(RiskKind::NoWayBack, "", sentence) });
+    }
     risks::accept(&mut risks, &options.accepted);
 
     let origin = Origin { user: options.origin.user.clone(), ..target.origin.clone() };
     let new = NewRelease { id, spec, reason, services, risks };
     start_release(draft, application, new, &RolloutOptions { origin, ..options.clone() })?;
     Ok(draft.tables().releases.get(id).expect("the release was just created").clone())
+}
+
+/// Returns the reason if a rehearsal has shown that release `number` cannot work on the data of a later one.
+pub(super) fn without_way_back(tables: &Tables, application: &Application, number: u64) -> Option<String> {
+    let has_risk = |release: &Release| {
+        release.risks.iter().any(|risk| risk.kind == RiskKind::NoWayBack && risk.state == RiskState::Accepted)
+    };
+    let later = applied_releases(tables, application).into_iter().find(|it| it.number > number && has_risk(it))?;
+    Some(format!("in the rehearsal of release {}, the earlier code has failed on the new data", later.number))
 }
 
 fn secret_ids(spec: &ApplicationSpec) -> BTreeSet<SecretId> {
@@ -79,6 +100,10 @@ fn secret_ids(spec: &ApplicationSpec) -> BTreeSet<SecretId> {
 /// so each further rollback of the same kind goes further back, and never to a release that one has left.
 #[must_use]
 pub fn default_target(tables: &Tables, application: &Application, code_only: bool) -> Option<u64> {
+    // The user wants to take back the deployment that has yet to begin.
+    if application.pending.as_ref().is_some_and(|pending| matches!(pending.change, PendingChange::Deployment(_))) {
+        return Some(application.current);
+    }
     let all = releases(tables, application);
     let find = |number: u64| release(tables, application, number);
     let mut original = application.current;
@@ -148,7 +173,7 @@ fn return_to(
     spec: &ApplicationSpec,
 ) -> Result<BTreeSet<String>, ControlError> {
     // An unfinished release may not have removed the services of its predecessors yet.
-    let released = releases(draft.tables(), application).into_iter().flat_map(|release| &release.spec.services);
+    let released = applied_releases(draft.tables(), application).into_iter().flat_map(|release| &release.spec.services);
     let removed = Vec::from_iter(released.map(|service| service.spec.name.clone()));
     let mut changed = services::apply(draft, application, spec, &removed, Direction::Back)?;
     services::stop_unfinished_jobs(draft, application)?;
@@ -179,6 +204,10 @@ impl FailedRelease<'_> {
         if !self.fallback.jobs.is_empty() {
             let jobs = Vec::from_iter(self.fallback.jobs.iter().map(String::as_str)).join(", ");
             failure.notes.push(format!("These jobs have run since release {}: {jobs}.", self.fallback.release));
+        }
+        if let Some(reason) = without_way_back(draft.base(), self.application, self.fallback.release) {
+            failure.rollback_error = Some(reason);
+            return;
         }
 
         let reason = match attempt(draft, self.application, |draft| self.undo(draft)) {
@@ -215,7 +244,7 @@ impl FailedRelease<'_> {
     /// Returns to the state before the release. Returns a sentence for each change of access and values that this undoes.
     fn undo(&self, draft: &mut Draft<'_>) -> Result<Vec<String>, ControlError> {
         let Self { application, fallback, .. } = *self;
-        let all = releases(draft.base(), application);
+        let all = applied_releases(draft.base(), application);
         if let Some(later) = all.iter().rfind(|other| other.number > fallback.release && other.has_ever_succeeded()) {
             return Err(ControlError::invalid(format!("release {} has already been in use", later.number)));
         }

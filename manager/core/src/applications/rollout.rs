@@ -6,21 +6,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_model::application::{
-    AutomaticRollback, Fallback, MONITORING_PERIOD, MonitoringWindow, ReleaseFailure, ReleaseState, Rollout,
-    TIMEOUT_DEFAULT,
+    AutomaticRollback, Fallback, MONITORING_PERIOD, MonitoringWindow, ReleaseFailure, ReleaseReason, ReleaseState,
+    Rollout, TIMEOUT_DEFAULT,
 };
 use skep_model::operation::OperationResult;
+use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
 use skep_model::service::UpdateState;
+use skep_model::units::Nanos;
 use skep_model::{Application, Owner, Release, Service, Task, TaskState, Timestamp, with_causes};
 use skep_tables::{Key, Tables, Transaction};
 
-use super::rollback::FailedRelease;
+use super::rollback::{FailedRelease, without_way_back};
 use super::{monitoring, removal, traffic};
+use crate::managed_volumes::release_backups;
 use crate::outcome::ControlError;
 use crate::plan::alert_events;
 use crate::plan::draft::Draft;
 use crate::plan::wakeup::NextWakeup;
-use crate::queries::releases::{release, releases, services_of};
+use crate::queries::releases::{applied_releases, release, services_of};
 use crate::services::listening::{ClosedPort, Novelty, PortNeed, START_TIME, closed_route_port};
 use crate::services::orchestrator::readiness::{self, Readiness, ServiceProgress};
 use crate::services::orchestrator::verdict::{Fault, Verdict, verdict};
@@ -311,11 +314,20 @@ fn time_limit(
         return (rollout.started_at, WRONG_PORT_TIMEOUT);
     }
     if let Some(current) = release(tables, application, application.current).filter(|_| rollout.has_deadline) {
-        return (current.meta.created_at, rollout.timeout.duration());
+        return (current.preparation.ended_at.unwrap_or(current.meta.created_at), rollout.timeout.duration());
     }
-    let last_progress = all.iter().map(|(_, progress)| progress.last_progress).fold(rollout.started_at, Ord::max);
+    progress_deadline(rollout.started_at, rollout.timeout, all)
+}
+
+/// Like [`time_limit`], for services that may go without progress for `timeout`.
+pub(super) fn progress_deadline(
+    started_at: Timestamp,
+    timeout: Nanos,
+    all: &[(Arc<Service>, ServiceProgress)],
+) -> (Timestamp, Duration) {
+    let last_progress = all.iter().map(|(_, progress)| progress.last_progress).fold(started_at, Ord::max);
     let allowed = all.iter().map(|(service, _)| planned_delay(service)).max().unwrap_or_default();
-    (last_progress, rollout.timeout.duration().saturating_add(allowed))
+    (last_progress, timeout.duration().saturating_add(allowed))
 }
 
 /// Returns whether all nodes know the service's tasks and routes, or had enough time to learn them.
@@ -427,11 +439,7 @@ fn fail(
         draft.put(changed)?;
     }
     if application.preview().is_none() {
-        let event = problems::releases::of_failure(application, number, &failure);
-        draft.change(|tables, tx| {
-            alert_events::queue(tables, tx, &event);
-            Ok(())
-        })?;
+        alert_events::add(draft, &problems::releases::of_failure(application, number, &failure))?;
     }
     record_result(draft, application, number, Some(failure))?;
 
@@ -465,12 +473,25 @@ fn record_result(
         (_, Some(failure)) => ReleaseState::Failed(ReleaseFailure { is_late: found.has_ever_succeeded(), ..failure }),
         (_, None) => ReleaseState::Succeeded,
     };
-    draft.put(Release { state, ..Release::clone(found) })
+    let changed = Release { state, ..Release::clone(found) };
+
+    // Nobody watches a patch. Its failure has an alert like any other.
+    if let ReleaseReason::Patch(tag) = &changed.reason
+        && changed.state == ReleaseState::Succeeded
+    {
+        let title = format!("{} was patched", application.name);
+        let event =
+            Problem::new(format!("the newer image {tag} has passed its rehearsal, and runs as release {number}"))
+                .about(ProblemSubject::Application(application.id), ProblemKind::OutdatedImages, title);
+        alert_events::add(draft, &event)?;
+    }
+    draft.put(changed)
 }
 
 /// Adds the last successful release before release `number` to its failure, unless the service was failing there, too.
+/// Also adds the way back to the backup from before the release.
 fn with_way_back(tables: &Tables, application: &Application, number: u64, failure: ReleaseFailure) -> ReleaseFailure {
-    let all = releases(tables, application);
+    let all = applied_releases(tables, application);
     let good = all.iter().rposition(|earlier| earlier.number < number && earlier.state == ReleaseState::Succeeded);
     let has_worked = |&index: &usize| {
         let Some(name) = &failure.service else { return true };
@@ -488,8 +509,16 @@ fn with_way_back(tables: &Tables, application: &Application, number: u64, failur
         }
         true
     };
-    let last_working = good.filter(has_worked).filter(|_| failure.rollback != AutomaticRollback::Whole);
-    ReleaseFailure { last_working: last_working.map(|index| all[index].number), ..failure }
+    let earlier = good.filter(has_worked).filter(|_| failure.rollback != AutomaticRollback::Whole);
+    let earlier = earlier.map(|index| all[index].number);
+
+    let own = release(tables, application, number);
+    let mut restore = own.map(|own| release_backups::restore_remedy(tables, application, own)).unwrap_or_default();
+    if let Some(to) = earlier.filter(|_| !restore.is_empty()) {
+        restore = restore.then(format!("skep rollback -p {} {to}", application.name));
+    }
+    let last_working = earlier.filter(|&to| without_way_back(tables, application, to).is_none());
+    ReleaseFailure { last_working, restore, ..failure }
 }
 
 /// Begins the monitoring window of the current release, whose rollout has just succeeded.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use skep_model::anonymous_volumes::REPLICA_SUFFIX;
 use skep_model::application::ApplicationKind;
-use skep_model::backup_test::TestRun;
+use skep_model::backup_test::{RehearsedVersion, TestRun};
 use skep_model::container::options::NamespaceMode;
 use skep_model::container::{ContainerSpec, Driver, ExtraSettings, Mount, MountKind, SecretReference, VolumeOptions};
 use skep_model::name::scoped_service_name;
@@ -24,7 +24,7 @@ use skep_model::{
 use skep_tables::{Key, Tables};
 
 use crate::access::{confinement, ownership};
-use crate::managed_volumes::{mounts, temporary};
+use crate::managed_volumes::{mounts, stored, temporary};
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
 use crate::queries::releases::services_of;
@@ -32,6 +32,9 @@ use crate::services::{listening, network, payload, service, service_state};
 
 /// The number of characters that the name of a copy takes from the original's name, and from its own ID.
 const NAME_PART_LENS: (usize, usize) = (24, 6);
+
+/// When memory runs out, the kernel kills the processes of a copy before those of production.
+const OOM_SCORE_ADJ: i64 = 900;
 
 /// A copy whose volumes are still empty.
 pub(crate) struct TemporaryCopy {
@@ -42,6 +45,8 @@ pub(crate) struct TemporaryCopy {
     pub(crate) volumes: BTreeMap<String, String>,
     /// The settings that were left out, and whose absence may keep a service from working.
     pub(crate) omissions: Vec<String>,
+    /// The mounts among them, each after the name of its original service.
+    pub(crate) missing_mounts: Vec<(String, Mount)>,
 }
 
 /// Returns the services that a copy of an application has: all but jobs and stopped services.
@@ -53,36 +58,53 @@ pub(crate) fn copied_services<'a>(tables: &'a Tables, original: &Application) ->
     services
 }
 
-/// Creates the application `id` as a copy of `original`, for a test of its backups.
+/// Creates the empty application `id`, for a test of the backups of `original` or for a rehearsal.
 pub(crate) fn create(
     draft: &mut Draft<'_>,
     original: &Application,
     id: ApplicationId,
     run: TestRun,
-) -> Result<TemporaryCopy, ControlError> {
+) -> Result<Application, ControlError> {
     let text = id.to_string();
     let suffix = &text[text.len() - NAME_PART_LENS.1..];
     let name = format!("{:.1$}-test-{suffix}", original.name.replace('.', "-"), NAME_PART_LENS.0);
     let application =
         Application { id, kind: ApplicationKind::BackupTest { original: original.id, run }, ..Application::new(&name) };
     draft.create(application.clone())?;
-    fill(draft, original, application)
+    Ok(application)
 }
 
-/// Gives an empty application the services of `original`.
+/// Gives an application without services those of `original`.
 pub(crate) fn fill(
     draft: &mut Draft<'_>,
     original: &Application,
     application: Application,
 ) -> Result<TemporaryCopy, ControlError> {
     let tables = draft.base();
+    fill_from(draft, tables, original, application, copied_services(tables, original))
+}
+
+/// Like [`fill`], for these services of `original`. They and their secrets and configs are from `tables`, which may be
+/// the state after a deployment that has not happened.
+pub(crate) fn fill_from(
+    draft: &mut Draft<'_>,
+    tables: &Tables,
+    original: &Application,
+    application: Application,
+    originals: Vec<&Service>,
+) -> Result<TemporaryCopy, ControlError> {
     let name = application.name.clone();
     let application = Application { host_names: original.host_names.clone(), ..application };
 
-    let originals = copied_services(tables, original);
     let rename = |old: &String| (old.clone(), service_name(original, &name, old));
     let services = originals.iter().map(|service| rename(&service.spec.name)).collect();
-    let copy = TemporaryCopy { application, services, volumes: BTreeMap::new(), omissions: Vec::new() };
+    let copy = TemporaryCopy {
+        application,
+        services,
+        volumes: BTreeMap::new(),
+        omissions: Vec::new(),
+        missing_mounts: Vec::new(),
+    };
     let mut copier =
         Copier { tables, original: &original.name, draft, copy, networks: BTreeMap::new(), payloads: BTreeMap::new() };
     for service in originals {
@@ -103,10 +125,10 @@ pub(crate) fn service_name(original: &Application, copy: &str, service: &str) ->
     scoped_service_name(copy, service.strip_prefix(&format!("{}_", original.name)).unwrap_or(service))
 }
 
-/// The state of [`create`].
+/// The state of [`fill_from`].
 struct Copier<'a, 'd> {
-    /// The state without the copy.
-    tables: &'a Tables,
+    /// The state that has the originals.
+    tables: &'d Tables,
     /// The name of the original application.
     original: &'d str,
     draft: &'d mut Draft<'a>,
@@ -123,9 +145,11 @@ impl Copier<'_, '_> {
         let task = &spec.task_template;
         let container = self.container(original)?;
         let has_data = container.mounts.iter().any(|mount| mount.local_volume().is_some());
-        let replicas = match spec.mode {
-            ServiceMode::Replicated { replicas } if has_data || replicas == 0 => replicas,
-            _ => 1,
+        let mode = match spec.mode {
+            ServiceMode::Replicated { replicas } if has_data || replicas == 0 => spec.mode,
+            ServiceMode::Replicated { .. } | ServiceMode::Global => ServiceMode::Replicated { replicas: 1 },
+            ServiceMode::ReplicatedJob { .. } => spec.mode,
+            ServiceMode::GlobalJob => ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 },
         };
         let task_template = Arc::new(TaskSpec {
             container,
@@ -154,7 +178,7 @@ impl Copier<'_, '_> {
             name: self.copy.services[&spec.name].clone(),
             author: spec.author,
             task_template,
-            mode: ServiceMode::Replicated { replicas },
+            mode,
             update_config: spec.update_config.clone(),
             endpoint_spec: Some(EndpointSpec { mode: spec.endpoint_mode(), ports: Vec::new() }),
             depends_on: self.dependencies(original),
@@ -163,8 +187,14 @@ impl Copier<'_, '_> {
         let owner = self.copy.application.owner();
         let id = ServiceId::random();
         self.draft.change(|tables, tx| service::create(tables, tx, id, owner, new))?;
-        let original_ports =
+        let mut original_ports =
             listening::UsualPorts::of(self.tables, original, self.draft.now()).of_slot(Slot::Replica(1));
+        // As in its release, a new version needs the ports of its routes, and may have dropped others.
+        let route_ports = BTreeSet::from_iter(spec.routes.iter().map(|route| route.port).filter(|&port| port != 0));
+        let version = self.copy.application.test_run().and_then(|run| run.rehearses);
+        if matches!(version, Some(RehearsedVersion::New(_))) && !route_ports.is_empty() {
+            original_ports = Some(route_ports.into_iter().collect());
+        }
         self.draft.put(Service { original_ports, ..service_state::load(self.draft.tables(), id)? })
     }
 
@@ -237,6 +267,10 @@ impl Copier<'_, '_> {
             let name = &service.spec.name;
             self.copy.omissions.push(format!("service {name} runs without its devices and added capabilities"));
         }
+        // The data of a preview or a rehearsal is used again, so its services must get the time to write it.
+        let application = &self.copy.application;
+        let has_data = old.mounts.iter().any(|mount| mount.local_volume().is_some() && !mount.read_only);
+        let keeps_data = application.preview().is_some() || application.is_rehearsal() && has_data;
         let mut new = ContainerSpec {
             extra: self.extra_settings(service),
             image: old.image,
@@ -254,8 +288,9 @@ impl Copier<'_, '_> {
             tty: old.tty,
             open_stdin: old.open_stdin,
             read_only: old.read_only,
-            // A preview keeps the data, so its services must get the time to write it.
-            stop_grace_period: self.copy.application.preview().map_or(Some(Nanos(0)), |_| old.stop_grace_period),
+            stop_signal: old.stop_signal,
+            stop_grace_period: if keeps_data { old.stop_grace_period } else { Some(Nanos(0)) },
+            oom_score_adj: OOM_SCORE_ADJ,
             healthcheck: old.healthcheck,
             hosts: old.hosts,
             secrets: old.secrets,
@@ -382,6 +417,7 @@ impl Copier<'_, '_> {
                 self.copy
                     .omissions
                     .push(format!("service {name} runs without {}, which backups do not contain", old.source));
+                self.copy.missing_mounts.push((name.clone(), old.clone()));
                 return Ok(None);
             }
         }
@@ -404,6 +440,7 @@ impl Copier<'_, '_> {
         let Some(first) = originals.get(&1).cloned() else {
             let (name, source) = (&service.spec.name, &mount.source);
             self.copy.omissions.push(format!("service {name} gets an empty volume in place of {source}"));
+            self.copy.missing_mounts.push((name.clone(), mount.clone()));
             return Ok(String::new());
         };
         originals.retain(|&number, name| number == 1 || *name != first);
@@ -418,7 +455,8 @@ impl Copier<'_, '_> {
         for (number, original) in originals {
             let name = if number == 1 { source.clone() } else { format!("{source}.{number}") };
             if self.copy.volumes.insert(name.clone(), original.clone()).is_none() {
-                temporary::create(self.draft, self.copy.application.owner(), &name, &original)?;
+                let original = stored(self.tables, &original).map(AsRef::as_ref);
+                temporary::ensure(self.draft, self.copy.application.owner(), &name, original)?;
             }
         }
         Ok(if is_numbered { source + REPLICA_SUFFIX } else { source })

@@ -891,7 +891,8 @@ fn outdated_image_is_noted_until_it_is_deployed_and_reported_once_a_week() {
         let found = services.iter().filter(|service| is_reachable && service.spec.name == "db").map(|service| {
             let deployed = service.spec.task_template.container.image.clone();
             let tag = "postgres:17".to_owned();
-            OutdatedImage { service: service.id, deployed, tag, is_base: false, since: Timestamp::NEVER }
+            let (since, digest_since, digest) = (Timestamp::NEVER, Timestamp::NEVER, String::new());
+            OutdatedImage { service: service.id, deployed, tag, is_base: false, since, digest, digest_since }
         });
         let result = image_check::CheckResult { is_complete, outdated: found.collect(), ..Default::default() };
         execute(world, Command::ReportImageCheck { result }).unwrap();

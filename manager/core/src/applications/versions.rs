@@ -6,10 +6,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use sha2::{Digest as _, Sha256};
 use skep_model::application::{ApplicationSpec, ReleaseReason};
 use skep_model::owner::Author;
 use skep_model::route::Route;
-use skep_model::{Config, ConfigId, ConfigSpec, Object, Owner, Release, Secret, SecretId, SecretSpec};
+use skep_model::{Config, ConfigId, ConfigSpec, Object, Owner, Release, Secret, SecretId, SecretSpec, encoding};
 use skep_tables::{Table, Tables};
 
 use crate::access::ownership::{check_no_collision, set_label};
@@ -198,6 +199,22 @@ pub(super) fn describe_unused_values(tables: &Tables, failed: &Release, restored
         )
     };
     rotated.into_iter().map(describe).collect()
+}
+
+/// Returns a digest of the services of a release. Each plan gives new secrets and configs other IDs, so it has their content.
+pub(super) fn fingerprint(tables: &Tables, spec: &ApplicationSpec) -> String {
+    let mut digest = Sha256::new();
+    secrets_of(spec).for_each(|id| digest.update(encoding::encode(&tables.secrets.get(id).map(|it| it.spec.clone()))));
+    configs_of(spec).for_each(|id| digest.update(encoding::encode(&tables.configs.get(id).map(|it| it.spec.clone()))));
+    for service in &spec.services {
+        let mut spec = service.spec.clone();
+        spec.routes.iter_mut().flat_map(Route::secrets_mut).for_each(|reference| reference.id = None);
+        let container = &mut Arc::make_mut(&mut spec.task_template).container;
+        container.secrets.iter_mut().for_each(|reference| reference.secret_id = SecretId::from_u128(0));
+        container.configs.iter_mut().for_each(|reference| reference.config_id = ConfigId::from_u128(0));
+        digest.update(encoding::encode(&spec));
+    }
+    format!("{:032x}", u128::from_be_bytes(*digest.finalize().first_chunk().expect("a digest has 32 bytes")))
 }
 
 fn secrets_of(spec: &ApplicationSpec) -> impl Iterator<Item = SecretId> {

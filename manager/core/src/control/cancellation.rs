@@ -8,7 +8,7 @@ use skep_model::units::describe_duration;
 use skep_model::{Availability, Node, Object, ObjectKey, Operation, OperationId, Timestamp, UserId};
 use skep_tables::{Tables, Transaction};
 
-use crate::applications::{adoptions, backup_tests, rollout};
+use crate::applications::{adoptions, backup_tests, preparation, rollout};
 use crate::nodes::reboots;
 use crate::outcome::{ControlError, ControlErrorKind};
 use crate::plan::draft::Draft;
@@ -42,7 +42,7 @@ pub(super) fn end_operations_of(draft: &mut Draft<'_>, user: UserId) -> Result<(
     let cause = format!("its user {name} was removed");
     for header in operations::running(draft.base()).iter().filter(|header| header.author.as_ref() == Some(name)) {
         let mut attempt = draft.clone();
-        if header.kind == OperationKind::Release {
+        if header.kind == OperationKind::Release && !preparation::is_pending(draft.base(), header) {
             rollout::abandon(draft, header.owner, &cause)?;
         } else if cancel(&mut attempt, header, &cause).is_ok() {
             *draft = attempt;
@@ -93,6 +93,7 @@ fn cancel(draft: &mut Draft<'_>, header: &Operation, cause: &str) -> Result<(), 
     managed_volumes::commands::cancel(draft, header.id, cause)?;
     match header.kind {
         OperationKind::Volume => {}
+        OperationKind::Release if preparation::is_pending(tables, header) => preparation::cancel(draft, header, cause)?,
         OperationKind::Release => rollout::cancel(draft, header.owner, cause)?,
         OperationKind::BackupTest => backup_tests::cancel(draft, header.id, cause)?,
         OperationKind::Reboot | OperationKind::Upgrade => reboots::cancel(draft)?,

@@ -12,7 +12,7 @@ use super::group::policies;
 use crate::outcome::{ControlError, ControlErrorKind};
 use crate::plan::draft::Draft;
 use crate::plan::wakeup::NextWakeup;
-use crate::queries::releases::releases;
+use crate::queries::releases::applied_releases;
 
 /// Returns the plan that applies to a volume.
 #[must_use]
@@ -50,7 +50,7 @@ fn granted(volume: &ManagedVolume, requested: &BackupPlan) -> BackupPlan {
 fn is_rolled_back(tables: &Tables, service: &Service) -> bool {
     let state = service.update_status.as_ref().map(|status| status.state);
     let of_application = tables.application(service.owner).is_some_and(|application| {
-        releases(tables, application)
+        applied_releases(tables, application)
             .last()
             .is_some_and(|newest| newest.number != application.current || newest.reason.rollback_target().is_some())
     });

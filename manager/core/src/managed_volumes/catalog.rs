@@ -163,12 +163,12 @@ impl<'a> Catalog<'a> {
         waiting.map(|service| service.spec.name.clone()).collect()
     }
 
-    /// Returns the volumes whose data would be lost with a node, each with its services. The data of previews does
-    /// not count, because it must not keep a node from its maintenance.
+    /// Returns the volumes whose data would be lost with a node, each with its services. The data of previews and
+    /// rehearsals does not count, because it must not keep a node from its maintenance.
     pub(crate) fn data_on(&self, node: &Node) -> BTreeMap<String, BTreeSet<String>> {
         let names = node.description.volumes.iter().map(|volume| &volume.name).chain(self.volumes.keys());
         let owner = |name: &str| self.get(name).and_then(|volume| volume.owner).unwrap_or_default();
-        let found = names.filter(|name| !self.tables.is_preview(owner(name))).filter_map(|name| {
+        let found = names.filter(|name| !self.tables.gives_way(owner(name))).filter_map(|name| {
             let services = self.services(node.id, name);
             let has_data = match self.get(name).and_then(|volume| Some((volume, volume.current_on(node.id)?))) {
                 Some((_, copy)) if rejoined_host(self.tables, copy).is_some() => false,

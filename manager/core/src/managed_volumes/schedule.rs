@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use skep_model::adoption::AdoptionPhase;
-use skep_model::backup::Attempt;
+use skep_model::backup::{Attempt, MANUAL_KEPT_FOR};
 use skep_model::backup_plan::BackupPlan;
 use skep_model::condition::ConditionKind;
 use skep_model::managed_volume::{CopyState, TrashId, TrashReason, VolumeCopy};
@@ -18,7 +18,7 @@ use super::backup_plans::backup_plan;
 use super::catalog::{derive_id, is_temporary, stored, target};
 use super::group::{Group, is_lost, only_copy, standby_policy, tasks_of};
 use super::mounts::named_mounts;
-use super::outcome::{BACKUPS_MAX, edit, edit_attempts};
+use super::outcome::{BACKUPS_MAX, all_backups, edit, edit_attempts};
 use super::reverted::is_up;
 use super::steps::unfinished;
 use super::{backup_sets, failed_restore, joint_pause, last_writes, start};
@@ -286,6 +286,10 @@ fn due_backups(tables: &Tables, target: &BackupTarget, now: Timestamp, wakeup: &
         requests.push(Request::BackUpCluster);
     } else if unfinished(tables).all(|operation| start::location(tables, &operation.request) == Ok(None)) {
         let snapshots = backup_sets::expired(tables, now);
+        // Other backups only expire when a newer one is made.
+        let manual = all_backups(tables).filter(|backup| backup.is_manual);
+        let ends = manual.map(|backup| backup.time.plus(MANUAL_KEPT_FOR));
+        ends.filter(|&end| end > now).for_each(|end| wakeup.request(end));
         let attempt = &target.prune_attempt;
         let interval = if snapshots.len() >= EXPIRED_MAX { BACKUP_RETRY_DELAY } else { DAY };
         if !snapshots.is_empty() && wakeup.has_passed(attempt.at, interval, now) {

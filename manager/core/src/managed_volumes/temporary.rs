@@ -31,14 +31,22 @@ pub(crate) struct Restores {
     pub(crate) empty: Vec<String>,
 }
 
-/// Creates the record of the clone of the volume `original`. The clone is never backed up.
-pub(crate) fn create(draft: &mut Draft<'_>, owner: Owner, name: &str, original: &str) -> Result<(), ControlError> {
+/// Creates the record of the clone of the volume `original`, unless `owner` has it. The clone is never backed up.
+pub(crate) fn ensure(
+    draft: &mut Draft<'_>,
+    owner: Owner,
+    name: &str,
+    original: Option<&ManagedVolume>,
+) -> Result<(), ControlError> {
     let tables = draft.tables();
+    if stored(tables, name).is_some_and(|clone| clone.owner == Some(owner)) {
+        return Ok(());
+    }
     if stored(tables, name).is_some() || tables.nodes.iter().any(|node| node.description.volume(name).is_some()) {
         return Err(ControlError::new(ControlErrorKind::Conflict, format!("volume {name} already exists")));
     }
     let backup_plan = Some(BackupPlan { schedule: None, ..BackupPlan::default() });
-    let sharing = stored(tables, original).map(|volume| volume.sharing).unwrap_or_default();
+    let sharing = original.map(|volume| volume.sharing).unwrap_or_default();
     draft.create(ManagedVolume { owner: Some(owner), backup_plan, sharing, ..ManagedVolume::new(name) })
 }
 
@@ -78,7 +86,9 @@ pub(crate) fn restore(
 
     let mut requests = Vec::new();
     for (home, volumes) in by_home {
-        let node = Some(choose_node(draft.tables(), home, &volumes)?);
+        let size = volumes.iter().fold(0, |sum, (backup, _)| backup.size.0.saturating_add(sum));
+        let clones = Vec::from_iter(volumes.iter().map(|(_, restored)| &restored.volume));
+        let node = Some(choose_node(draft.tables(), home, size, &clones, &volumes[0].0.volume)?);
         let mut by_replica: BTreeMap<String, Vec<RestoredVolume>> = BTreeMap::new();
         for (_, restored) in volumes {
             by_replica.entry(restored.replica.clone()).or_default().push(restored);
@@ -98,16 +108,32 @@ fn latest(volume: &ManagedVolume) -> BTreeMap<String, &Backup> {
     of_nodes.chain(numbered.into_iter().map(|backup| (backup.replica.clone(), backup))).collect()
 }
 
-/// Returns the node that already has the original data, or else a manager. No other node is trusted with it.
+/// Fails if the nodes have no room for clones of these volumes.
+pub(crate) fn check_room(tables: &Tables, names: &[String]) -> Result<(), ControlError> {
+    let mut by_home: BTreeMap<NodeId, (i64, &str)> = BTreeMap::new();
+    for volume in names.iter().filter_map(|name| stored(tables, name)) {
+        for copy in volume.copies_in(CopyState::Current) {
+            // A node measures its copies only now and then.
+            let last_backup = volume.backups.iter().rfind(|backup| backup.replica == copy.replica());
+            let (size, _) = by_home.entry(copy.node).or_insert((0, &volume.name));
+            *size = size.saturating_add(last_backup.map_or(0, |backup| backup.size.0).max(copy.size.0));
+        }
+    }
+    by_home.into_iter().try_for_each(|(home, (size, name))| choose_node(tables, Some(home), size, &[], name).map(drop))
+}
+
+/// Returns the node that already has the original data, or else a manager. No other node is trusted with it. `size` is
+/// that of all `clones`, and `name` that of one original.
 fn choose_node(
     tables: &Tables,
     home: Option<NodeId>,
-    volumes: &[(&Backup, RestoredVolume)],
+    size: i64,
+    clones: &[&String],
+    name: &str,
 ) -> Result<NodeId, ControlError> {
-    let size = volumes.iter().fold(0, |sum, (backup, _)| backup.size.0.saturating_add(sum));
     let check = |node: &Node| {
         check_available(node)?;
-        for service in volumes.iter().flat_map(|(_, it)| tables.services.find(Key::Mounts(it.volume.clone()))) {
+        for service in clones.iter().flat_map(|&clone| tables.services.find(Key::Mounts(clone.clone()))) {
             if let Some(constraint) = violated_constraint(&service.spec, node) {
                 return Err(format!("a service has the constraint {constraint}"));
             }
@@ -129,7 +155,6 @@ fn choose_node(
             Err(reason) => refusals.push(format!("{}: {reason}", node.display_name())),
         }
     }
-    let name = volumes.first().map_or("", |(backup, _)| &backup.volume);
     Err(ControlError::invalid(format!("no node can take a copy of volume {name} ({})", refusals.join("; "))))
 }
 

@@ -8,6 +8,7 @@ mod copies;
 mod directories;
 mod joint_pause;
 mod moves;
+mod rehearsals;
 mod remedies;
 mod reverted;
 mod sharing;

@@ -6,6 +6,7 @@ use skep_model::backup_test::{TestPhase, TestRun};
 use skep_model::git::{GitRunState, short_commit};
 use skep_model::operation::Claim::{Exclusive, Shared};
 use skep_model::operation::{OperationKind, Priority, Resource};
+use skep_model::preparation::{PendingChange, PendingPhase, PendingRelease, Stage};
 use skep_model::preview::Preview;
 use skep_model::units::Nanos;
 use skep_model::{
@@ -27,7 +28,17 @@ pub(super) fn declare(tables: &Tables) -> Vec<Operation> {
     }
     let ending = tables.applications.find(Key::Preview).filter(|copy| copy.preview().is_some_and(Preview::is_removing));
     all.extend(ending.map(|copy| of_removal(copy, ids::of_preview_removal(copy.id))));
-    all.extend(tables.applications.find(Key::Testing).filter_map(|copy| Some(of_test(tables, copy, copy.test_run()?))));
+    for application in tables.applications.find(Key::Testing) {
+        all.extend(application.pending.as_ref().map(|pending| of_pending(tables, application, pending)));
+        match application.test_run() {
+            Some(run) if run.rehearses.is_none() => all.push(of_test(tables, application, run)),
+            // Before its removal, the copy of a rehearsal is a part of its release.
+            Some(run) if run.phase == TestPhase::Removing => {
+                all.push(of_removal(application, ids::of_preview_removal(application.id)));
+            }
+            Some(_) | None => {}
+        }
+    }
     all.extend(tables.services.find(Key::Changing).filter_map(|service| of_update(service)));
     all.extend(tables.adoptions.iter().filter_map(|adoption| of_adoption(tables, adoption)));
 
@@ -112,6 +123,41 @@ fn of_rollout(tables: &Tables, application: &Application, rollout: &Rollout) -> 
     Some(header)
 }
 
+/// The rollout continues this operation, because it has the same ID.
+fn of_pending(tables: &Tables, application: &Application, pending: &PendingRelease) -> Operation {
+    let mut header = deployment_of(application);
+    header.id = ids::same(pending.id.to_bytes());
+    match tables.releases.get(pending.id) {
+        Some(release) => {
+            header.title += &format!(" (release {})", release.number);
+            header.author = Some(release.origin.user.clone()).filter(|user| !user.is_empty());
+        }
+        None => header.title = format!("rehearsal of {}", application.name),
+    }
+    header.since = pending.since;
+    header.progress_deadline = Some(COPY_DEADLINE);
+
+    let batch = ids::of_preparation(pending.id, pending.phase);
+    let mut parts = tables.volume_operations.iter().filter(|operation| operation.batch == batch);
+    let delay = parts.find_map(|part| match part.blocker {
+        Some(_) => Some(" (waiting for another operation)".to_owned()),
+        None => (!part.message.is_empty()).then(|| format!(" ({})", part.message)),
+    });
+    let stage = application.rehearsal.as_ref().filter(|_| pending.phase == PendingPhase::Rehearsal).map(|it| it.stage);
+    let phase = match stage {
+        None | Some(Stage::Backup) => "backing up the volumes",
+        Some(Stage::Restore) => "restoring the backup into a copy",
+        Some(Stage::Present) => "starting the present release in the copy",
+        Some(Stage::New) => "deploying the new release in the copy",
+        Some(Stage::WayBack) => "starting the present release on the new release's data",
+    };
+    header.progress = format!("{phase}{}", delay.unwrap_or_default());
+
+    // A user who needs to deploy must not wait for a plan or a patch.
+    header.yields_to = (!matches!(pending.change, PendingChange::Deployment(_))).then_some(Priority::Routine);
+    header
+}
+
 fn of_removal(application: &Application, id: OperationId) -> Operation {
     let title = format!("removal of {}", application.name);
     let volumes = application.removal.iter().flat_map(|removal| &removal.volumes);
@@ -141,7 +187,7 @@ fn of_test(tables: &Tables, copy: &Application, run: &TestRun) -> Operation {
         TestPhase::Restoring => "restoring the backups",
         TestPhase::Starting => "waiting until the services are healthy",
         TestPhase::Checking => "running the command",
-        TestPhase::Removing => "removing the temporary services",
+        TestPhase::Removing | TestPhase::Switching => "removing the temporary services",
     };
     let tested = copy.original().filter(|_| copy.preview().is_none() && run.phase != TestPhase::Removing);
     Operation {

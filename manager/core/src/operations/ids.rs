@@ -2,7 +2,8 @@
 
 use sha2::{Digest as _, Sha256};
 use skep_model::cluster::RootCa;
-use skep_model::{Adoption, ApplicationId, Node, OperationId, Service, Timestamp};
+use skep_model::preparation::PendingPhase;
+use skep_model::{Adoption, ApplicationId, Node, OperationId, ReleaseId, Service, Timestamp};
 
 /// Returns the ID of an operation that has an object of its own, such as a release.
 pub(crate) const fn same(object: [u8; 16]) -> OperationId {
@@ -19,6 +20,12 @@ pub(crate) fn of_update(service: &Service, now: Timestamp) -> OperationId {
     derived(format_args!("update {} {} {now}", service.id, service.meta.version))
 }
 
+/// Returns the ID of the batch of backups, or of the copy, that a pending release needs in `phase`.
+pub(crate) fn of_preparation(release: ReleaseId, phase: PendingPhase) -> OperationId {
+    derived(format_args!("preparation {release} {}", phase as u8))
+}
+
+/// Returns the ID of the removal of a preview, or of the copy of a rehearsal.
 pub(crate) fn of_preview_removal(preview: ApplicationId) -> OperationId {
     derived(format_args!("removal {preview}"))
 }

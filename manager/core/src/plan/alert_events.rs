@@ -8,6 +8,9 @@ use skep_model::alert::AlertFormat;
 use skep_model::problem::Problem;
 use skep_tables::{Tables, Transaction};
 
+use super::draft::Draft;
+use crate::outcome::ControlError;
+
 /// Maximum number of events that wait for one receiver. A further one replaces the oldest.
 const EVENTS_MAX: usize = 20;
 
@@ -24,4 +27,12 @@ pub(crate) fn queue(tables: &Tables, tx: &mut Transaction, event: &Problem) {
         receiver.events.push(event.clone());
         tx.update(receiver);
     }
+}
+
+/// Like [`queue`], for a step that works on a draft.
+pub(crate) fn add(draft: &mut Draft<'_>, event: &Problem) -> Result<(), ControlError> {
+    draft.change(|tables, tx| {
+        queue(tables, tx, event);
+        Ok(())
+    })
 }

@@ -7,7 +7,7 @@ use skep_model::problem::{Problem, ProblemKey, ProblemKind, ProblemSubject, WayB
 use skep_model::{Application, Service, Timestamp};
 use skep_tables::Tables;
 
-use crate::queries::releases::{release, releases, services_of};
+use crate::queries::releases::{applied_releases, release, services_of};
 
 /// How long a failed release counts as a problem, unless another release follows.
 const VISIBLE_PERIOD: Duration = Duration::from_secs(24 * 3600);
@@ -77,7 +77,7 @@ pub(super) fn failure_in_release<'a>(
 pub(super) fn notable_failures(tables: &Tables, now: Timestamp) -> Vec<Problem> {
     let mut problems = Vec::new();
     for application in tables.applications.iter().filter(|application| application.preview().is_none()) {
-        let all = releases(tables, application);
+        let all = applied_releases(tables, application);
         for release in &all {
             let ReleaseState::Failed(failure) = &release.state else { continue };
             let is_undone = failure.rollback == AutomaticRollback::Whole && failure.notes.is_empty();

@@ -291,8 +291,7 @@ fn tool_with_the_socket_gets_a_warning_until_it_follows_a_remedy() {
             let source = "/var/run/docker.sock".into();
             task.container.mounts.push(Mount { kind: MountKind::Bind, source, ..Mount::default() });
         });
-        socket_warning(&lab.tables, skep_model::Owner::Cluster, &ServiceSpec { name: "traefik".into(), mode, ..tool })
-            .is_some()
+        socket_warning(&lab.tables, Owner::Cluster, &ServiceSpec { name: "traefik".into(), mode, ..tool }).is_some()
     };
     let (one, manager, first) = (ServiceMode::default(), "node.role==manager", "node.hostname==n1");
     assert!(warns(3, one, "", "", "any") && warns(3, one, first, "", "any"));

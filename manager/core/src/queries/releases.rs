@@ -14,6 +14,14 @@ pub fn releases<'a>(tables: &'a Tables, application: &Application) -> Vec<&'a Ar
     found
 }
 
+/// Like [`releases`], without those that wait for their backup or their rehearsal, or have ended there.
+#[must_use]
+pub fn applied_releases<'a>(tables: &'a Tables, application: &Application) -> Vec<&'a Arc<Release>> {
+    let mut found = releases(tables, application);
+    found.retain(|release| !release.preparation.is_held);
+    found
+}
+
 /// Returns the release of an application with this number, if it is still kept.
 #[must_use]
 pub fn release<'a>(tables: &'a Tables, application: &Application, number: u64) -> Option<&'a Arc<Release>> {
@@ -68,7 +76,7 @@ pub(crate) fn deployed_jobs<'a>(tables: &'a Tables, application: &Application) -
 pub fn changes_since(tables: &Tables, volume: &str, time: Timestamp) -> Vec<String> {
     let mut texts = Vec::new();
     for application in applications_using(tables, volume) {
-        let later = releases(tables, application).into_iter().filter(|release| release.updated_at() > time);
+        let later = applied_releases(tables, application).into_iter().filter(|release| release.updated_at() > time);
         let mut changes = Vec::from_iter(later.map(|release| format!("release {}", release.number)));
         let has_run = |job: &&Arc<Service>| {
             job.spec.mode.is_job() && tables.tasks_of_service(job.id).any(|task| task.status.timestamp > time)

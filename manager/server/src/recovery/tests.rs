@@ -134,6 +134,7 @@ fn only_jobs_that_services_wait_for_run_again() {
 fn release_keeps_its_dates_through_two_recoveries() {
     let at = Timestamp::from_nanos;
     let mut release = Release {
+        preparation: Default::default(),
         id: skep_model::ReleaseId::from_u128(1),
         meta: Meta { created_at: at(10), updated_at: at(20), ..Meta::default() },
         application: skep_model::ApplicationId::from_u128(1),

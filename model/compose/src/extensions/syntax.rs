@@ -14,6 +14,36 @@ use crate::document::{YamlField, YamlMapReader};
 use crate::values::parse_enum;
 
 keys! {
+    /// The extensions of a whole application.
+    struct ProjectExtensions {
+        /// Makes `skep up` and each push try a release on a copy of the data before they deploy it.
+        ///
+        /// ```yaml
+        /// x-rehearse: true
+        /// ```
+        ///
+        /// See [Rehearse an update](../guide/rehearsals.md).
+        rehearse as "x-rehearse": bool,
+        /// Lets the cluster rehearse and deploy newer images of the same tags by itself.
+        ///
+        /// ```yaml
+        /// x-patches: { window: "0 4 * * TUE", timezone: Europe/Berlin }
+        /// ```
+        ///
+        /// The short form is `true`. See [Patch without a person](../guide/rehearsals.md#patch-without-a-person).
+        patches as "x-patches": Option<Located<Form<bool, PatchKeys>>>,
+    }
+
+    #[derive(Default)]
+    struct PatchKeys {
+        /// A cron expression for the start of a window of two hours. Default: `0 4 * * TUE`.
+        window: Option<String>,
+        /// A time zone such as `Europe/Berlin`. Default: UTC.
+        timezone: Option<String>,
+        /// The time for which a tag must have had its new digest. Default: `72h`.
+        min_age as "min-age": Option<Nanos>,
+    }
+
     /// The extensions of a service.
     struct ServiceExtensions {
         /// The domains under which the cluster serves the service, with HTTPS.

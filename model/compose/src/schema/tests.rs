@@ -44,6 +44,7 @@ fn extensions() -> Vec<(Key, &'static str)> {
         (VolumeExtensions::keys(), "a top-level volume"),
         (vec![command_key()], "a top-level secret or config"),
         (vec![environments_key()], "no other key"),
+        (ProjectExtensions::keys(), "no other key"),
     ];
     groups.into_iter().flat_map(|(keys, place)| keys.into_iter().map(move |key| (key, place))).collect()
 }

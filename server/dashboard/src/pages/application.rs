@@ -1,11 +1,12 @@
 //! The page of an application: its services, the progress of its update, and its releases.
 
 use askama::Template;
-use skep_api_types::application::{ServiceState, ServiceStatus};
+use skep_api_types::application::{Release, ServiceState, ServiceStatus};
 use skep_api_types::git::{Branch, BranchState, Repository};
 use skep_api_types::preview::Preview;
 use skep_manager_core::applications::{git, services_of};
 use skep_model::application::{Application, ReleaseState};
+use skep_model::preparation::{Rehearsal, RehearsalResult, RehearsalStep};
 use skep_raft_store::Tables;
 
 use super::parts::{BAD, BUSY, Badge, Charts, GOOD, IDLE, Problems, ServiceTable, Time, WARN};
@@ -42,6 +43,7 @@ impl Origin {
         Some(match copy.preview() {
             Some(_) if !has_row => Self { application, short_name: copy.name.clone(), tag: "preview" },
             Some(preview) => Self { application, short_name: preview.name.clone(), tag: "preview" },
+            None if copy.is_rehearsal() => Self { application, short_name: "rehearsal".to_owned(), tag: "test" },
             None => Self { application, short_name: "backups".to_owned(), tag: "test" },
         })
     }
@@ -66,7 +68,10 @@ struct ReleaseRow {
     changes: String,
     /// The command that has created the release, or the cause of its failure.
     note: String,
-    /// The names of its risks.
+    /// Sentences about its rehearsal and its backup.
+    preparation: Vec<String>,
+    is_rehearsed: bool,
+    /// The names of the risks that its author has accepted.
     risks: String,
     /// The release with which it is compared.
     previous: Option<u64>,
@@ -80,6 +85,23 @@ pub(super) const fn release_state(state: &ReleaseState) -> Badge {
         ReleaseState::Failed(_) => Badge(BAD, "failed"),
         ReleaseState::Replaced => Badge(IDLE, "replaced"),
     }
+}
+
+fn describe_preparation(release: &Release, rehearsal: Option<&Rehearsal>) -> Vec<String> {
+    let mut lines =
+        Vec::from_iter(rehearsal.iter().flat_map(|rehearsal| &rehearsal.steps).map(RehearsalStep::describe));
+    lines
+        .extend(rehearsal.iter().flat_map(|rehearsal| &rehearsal.omissions).map(|text| format!("In the copy, {text}")));
+    lines.extend(
+        rehearsal.and_then(|rehearsal| rehearsal.result.as_ref()).map(|it| format!("Result: {}", it.describe())),
+    );
+    let backups = release.preparation.backups.iter();
+    lines.extend(backups.map(|(id, volume)| format!("Before the release, {volume} was backed up as {id:.8}")));
+    if let ReleaseState::Failed(failure) = &release.state {
+        lines.extend(release.preparation.is_held.then(|| "The release has changed nothing".to_owned()));
+        lines.extend(failure.restore.steps.iter().map(ToString::to_string));
+    }
+    lines
 }
 
 impl<'a> ApplicationPage<'a> {
@@ -98,7 +120,13 @@ impl<'a> ApplicationPage<'a> {
             let previous = releases.iter().rfind(|earlier| earlier.state.0 != BAD).map(|earlier| earlier.number);
             let spec = |number| Some(&skep_manager_core::applications::release(tables, application, number)?.spec);
             let specs = previous.and_then(spec).zip(spec(release.number));
+            let running = stored.rehearsal.as_ref().filter(|it| it.operation.to_string() == release.operation);
+            let rehearsal = release.preparation.rehearsal.as_ref().or(running);
+            let accepted = release.risks.iter().filter(|risk| !risk.prevents_release());
             releases.push(ReleaseRow {
+                preparation: describe_preparation(&release, rehearsal),
+                is_rehearsed: rehearsal.is_some_and(|it| it.result == Some(RehearsalResult::Passed)),
+                risks: Vec::from_iter(accepted.map(|risk| risk.id().to_string())).join(" "),
                 number: release.number,
                 state: release_state(&release.state),
                 is_current,
@@ -111,7 +139,6 @@ impl<'a> ApplicationPage<'a> {
                     .unwrap_or_default(),
                 previous,
                 may_return: may_change && !is_current && release.state == ReleaseState::Succeeded,
-                risks: Vec::from_iter(release.risks.iter().map(|risk| risk.id().to_string())).join(" "),
                 note: match release.state {
                     ReleaseState::Failed(failure) => {
                         failure.problem.map_or(failure.cause, |problem| problem.to_string())

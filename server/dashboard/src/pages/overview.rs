@@ -133,6 +133,7 @@ fn subject(release: &Release) -> &str {
         ReleaseReason::Deployment => &release.origin.subject,
         ReleaseReason::Rollback(_) | ReleaseReason::CodeRollback(_) => "rollback",
         ReleaseReason::SecretRotation(_) => "new value of a secret",
+        ReleaseReason::Patch(_) => "patch",
     }
 }
 

@@ -34,9 +34,10 @@ const UNRECORDED: [&str; 10] = [
 const RECORDED_READS: [&str; 5] = ["/archive", "/attach/ws", "/export", "/backups/key", "/unlockkey"];
 /// The starts of the routes that `skep history` leaves out: they prepare a release, which has its own event, or
 /// change nothing in the cluster.
-const MINOR: [&str; 10] = [
+const MINOR: [&str; 11] = [
     "/applications/{name}/deploy",
     "/applications/{name}/images",
+    "/applications/{name}/rehearse",
     "/applications/{name}/rollback",
     "/applications/{name}/seal",
     "/build",

@@ -14,7 +14,8 @@ use skep_model::{
 };
 
 use crate::access::ownership;
-use crate::applications::{Deployment, transaction_for};
+use crate::applications::Deployment;
+use crate::applications::deployment::transaction_for;
 use crate::managed_volumes::{edit, stored};
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
@@ -155,7 +156,7 @@ pub(super) fn deploy(draft: &mut Draft<'_>, deployment: &Deployment) -> Result<(
     // The adoption itself holds the claim on the application.
     let deployment = &Deployment { force: true, ..deployment.clone() };
     draft.change(|tables, tx| {
-        (*tx, _) = transaction_for(tables, Principal::Root, deployment, tx.at)?;
+        (*tx, _) = transaction_for(tables, Principal::Root, skep_model::ReleaseId::random(), deployment, tx.at)?;
         Ok(())
     })
 }

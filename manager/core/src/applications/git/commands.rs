@@ -211,6 +211,7 @@ fn retry(source: &mut GitSource, application: &str, branch: Option<String>) -> R
     }
     if let Some(run) = branch.run.as_mut().filter(|run| run.state != GitRunState::Running) {
         run.state = GitRunState::Withdrawn;
+        branch.rebuild = None;
     }
     Ok(())
 }

@@ -6,8 +6,9 @@ use std::time::Duration;
 use skep_model::application::{ReleaseReason, ReleaseState};
 use skep_model::git::{CommitFacts, GitBranch, GitRun, GitRunId, GitRunState, short_commit};
 use skep_model::operation::OperationResult;
+use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
 use skep_model::units::describe_duration;
-use skep_model::{GitSource, Release, Timestamp};
+use skep_model::{Application, GitSource, Release, Timestamp};
 use skep_tables::Tables;
 
 use super::target;
@@ -15,6 +16,7 @@ use crate::access::ownership::has_preview;
 use crate::applications::previews;
 use crate::operations::{self, Admission};
 use crate::outcome::ControlError;
+use crate::plan::alert_events;
 use crate::plan::draft::Draft;
 use crate::queries::releases::{releases, services_of};
 
@@ -103,7 +105,7 @@ fn release_of<'a>(
 ) -> Option<&'a Arc<Release>> {
     releases(tables, target(tables, source, branch)?).into_iter().find(|release| {
         release.number > run.base_release
-            && release.reason == ReleaseReason::Deployment
+            && matches!(release.reason, ReleaseReason::Deployment | ReleaseReason::Patch(_))
             && release.origin.commit == short_commit(&run.commit)
     })
 }
@@ -177,6 +179,40 @@ pub(super) fn end_operations(draft: &mut Draft<'_>, before: &GitSource, after: &
         };
         operations::end_in(draft, operations::id_from(run.id.to_bytes()), result)?;
     }
+    Ok(())
+}
+
+/// Forgets a rebuild whose run has ended. Its commit is still deployed, so a failure is an event, and no problem.
+pub(super) fn end_rebuild(draft: &mut Draft<'_>, source: &mut GitSource) -> Result<(), ControlError> {
+    let tables = draft.base();
+    let Some(application) = tables.applications.get(source.application) else { return Ok(()) };
+    let before = source.clone();
+    let Some(branch) = source.branches.get_mut(&before.spec.branch) else { return Ok(()) };
+    let Some((rebuild, mut run)) = branch.due_rebuild().cloned().zip(branch.run.clone()) else {
+        branch.rebuild = None;
+        return Ok(());
+    };
+    match &run.state {
+        GitRunState::Running | GitRunState::Interrupted(_) | GitRunState::Withdrawn => return Ok(()),
+        // A release reports its own result.
+        GitRunState::Failed(error) if release_of(tables, &before, branch, &run).is_none() => {
+            let title = format!("{} was not patched", application.name);
+            let event = Problem::new(format!("cannot build on {}: {error}", rebuild.source));
+            let subject = ProblemSubject::Application(application.id);
+            alert_events::add(draft, &event.about(subject, ProblemKind::OutdatedImages, title))?;
+
+            let mut changed = Application::clone(application);
+            let attempts = changed.patch_attempts.iter_mut().filter(|attempt| attempt.source == rebuild.source);
+            // With `retry_at`, the cause was an outage.
+            attempts.for_each(|attempt| attempt.is_final = run.retry_at.is_none());
+            draft.put(changed)?;
+        }
+        GitRunState::Failed(_) | GitRunState::Succeeded(_) => {}
+    }
+    run.state = GitRunState::Succeeded(application.current);
+    run.retry_at = None;
+    branch.run = Some(run);
+    branch.rebuild = None;
     Ok(())
 }
 

@@ -2,10 +2,10 @@
 
 use skep_model::preview::{PendingDeployment, Preview, PreviewData};
 use skep_model::user::Principal;
-use skep_model::{Application, ObjectKey, SecretBytes, Timestamp, encoding};
+use skep_model::{Application, ObjectKey, ReleaseId, SecretBytes, Timestamp, encoding};
 use skep_tables::{Tables, Transaction};
 
-use crate::applications::dry_run::transaction_for;
+use crate::applications::deployment::transaction_for;
 use crate::applications::{Deployment, backup_tests, temporary};
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
@@ -75,7 +75,7 @@ fn plan_deployment(
     deployment: &Deployment,
     now: Timestamp,
 ) -> Result<Transaction, ControlError> {
-    let (transaction, notes) = transaction_for(tables, principal, deployment, now)?;
+    let (transaction, notes) = transaction_for(tables, principal, ReleaseId::random(), deployment, now)?;
     if notes.needs_client() {
         return Err(ControlError::invalid("the volumes have changed in the meantime: deploy again"));
     }

@@ -91,7 +91,10 @@ impl Lab {
         self.world.write(changed.map_err(|error| error.message)?.0.actions);
         let orders = (1..=3).flat_map(|number| orders::of_node(&self.world.tables, node(number)).copies);
         let origins = orders.filter(|order| order.is_unconfirmed).map(|order| order.origin).collect();
-        self.pass(20);
+        for _ in 0..20 {
+            self.world.write(crate::applications::preparation::plan(&self.world.tables, self.world.now).0.actions);
+            self.pass(1);
+        }
         Ok(origins)
     }
 

@@ -188,7 +188,10 @@ fn split_volume_keeps_and_backs_up_all_copies_until_the_user_joins_them() {
     assert_eq!((lab.spread(), lab.current(), lab.messages().as_str()), ((2, 1), volume.copies[1].id, ""));
     assert_eq!(lab.volume("data").sharing, VolumeSharing::Shared);
     let restored = super::super::restored_backups(&lab.world.tables, &RestoreScope::All, false).unwrap();
-    assert_eq!(Vec::from_iter(restored.iter().map(|backup| backup.snapshot.clone())), [snapshot_of(1)]);
+    // The deployment has backed up the remaining copy once more.
+    let saved = lab.world.tables.releases.iter().flat_map(|release| release.preparation.backups.keys());
+    assert_eq!(Vec::from_iter(restored.iter().map(|backup| &backup.snapshot)), Vec::from_iter(saved));
+    assert_eq!(restored.len(), 1);
 }
 
 #[test]

@@ -130,6 +130,9 @@ impl<'a> Recorder<'a> {
         for change in self.changes_of(application.owner()) {
             match change {
                 (None, Object::Release(release)) => created = Some(release),
+                (Some(Object::Release(old)), Object::Release(new)) if old.preparation.is_held && new.number == *to => {
+                    created = Some(new);
+                }
                 (Some(Object::Service(old)), Object::Service(new))
                     if old.spec.task_template == new.spec.task_template && !new.removed => {}
                 (_, Object::Service(service)) => {
