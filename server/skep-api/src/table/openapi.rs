@@ -129,7 +129,7 @@ impl Operation<'_> {
 
 /// Puts each object or array on one line if it has a single entry, or if its entries are short.
 fn join_short_values(json: &str) -> String {
-    const ENTRIES_LEN_MAX: usize = 80;
+    const ENTRIES_LEN_MAX: usize = 160;
     let mut lines: Vec<String> = Vec::new();
     let mut starts = Vec::new();
     for line in json.lines() {
