@@ -24,7 +24,7 @@ fn restore_waits_for_a_deployment_and_the_next_one_migrates_again() {
     let shop = Terminal::new(cluster.host(1), cluster.host(1).dir().join("shop"));
     shop.write("compose.yaml", SHOP);
     shop.ok("export WAIT=0; V=1 skep up; skep backup init $PWD/../backups; skep backup now");
-    // Later deployments make backups of their own.
+    // Remember this backup, because each later deployment makes a newer one.
     shop.ok("skep backup ls -q shop_data | head -n 1 >first; V=2 WAIT=0 skep up");
 
     shop.ok("V=3 WAIT=999 skep up -d | tail -n 1 >deployment");

@@ -51,7 +51,8 @@ fn deploy_shop(host: &Host) -> Terminal<'_> {
 }
 
 fn await_no_copy(shell: &Terminal<'_>) {
-    let names = "echo $(skep service ls --format {{.Name}} | grep -vc ^shop_) $(skep volume ls -q | sort -u) .";
+    let names =
+        "echo $(skep service ls --format {{.Name}} | grep -vc ^shop_) $(skep volume ls --format {{.Name}} | sort -u) .";
     shell.awaits(names, "0 shop_pgdata .");
 }
 
@@ -75,7 +76,7 @@ fn migrations_are_rehearsed_on_real_data_while_a_client_writes() {
     assert_eq!(shell.ok(COLUMNS), "name city\n");
     assert_eq!(mails.with("DROP"), [""; 0], "the copy has reached the mail server");
 
-    // The result still holds, so the release begins at once.
+    // Skep reuses the result of the last rehearsal.
     let output = shell.ok(&format!("{drop}; skep up --rehearse --accept no-way-back"));
     assert!(output.contains("has shop_pgdata as it was before this release"), "{output}");
     assert_eq!(shell.ok(COLUMNS), "name\n");
@@ -103,7 +104,7 @@ fn rehearsal_outlives_its_client_and_its_leader_and_a_plan_deploys_nothing() {
     shell.awaits("skep releases | grep -c deploying", "0");
     await_no_copy(&shell);
 
-    // The lost node may have had a task of the copy, whose failure proves nothing.
+    // If the killed node ran a task of the copy, the result was "cannot rehearse". So deploy again.
     shell.ok(&format!("{add}; skep up"));
     assert_eq!(shell.ok(COLUMNS), "name city age\n");
 }
@@ -172,7 +173,7 @@ fn harmless_patch_is_deployed_once_and_the_next_major_version_is_not() {
     shell.ok("skep settings --image-check-interval 1s");
     publish("ENV BUILD=2");
     hooks.await_text_for("shop was patched", 3 * LIMIT);
-    shell.prints("skep exec db env; skep up", "BUILD=2");
+    shell.prints("skep up; skep exec db env", "BUILD=2");
 
     // Debian has one version of PostgreSQL, so the program gets the number of the next one.
     let program = "/usr/lib/postgresql/15/bin/postgres";

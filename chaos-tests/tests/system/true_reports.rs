@@ -161,7 +161,7 @@ fn rotation_that_was_rolled_back_stays_a_problem_until_the_next_one() {
     require_root!();
     let cluster = single_host();
     let shell = fragile(cluster.host(1));
-    shell.fails("echo wrong | skep secret rotate key -", "its name stands for the new one");
+    shell.fails("echo wrong | skep secret rotate key -", "the next deployment uses the new one");
     shell.awaits("skep why", "run 'skep secret rotate key' before the next deployment");
     shell.ok("echo better | skep secret rotate key -; skep up");
     shell.awaits("skep why", "No problems");

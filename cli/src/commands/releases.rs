@@ -112,7 +112,7 @@ fn risk_names(release: &Release) -> Vec<String> {
 /// Returns the cause of a release's failure, or else its purpose, and then its risks.
 fn describe(release: &Release) -> String {
     let text = match &release.state {
-        // Nobody has seen a patch begin.
+        // No user has started this release, so also say what it was for.
         ReleaseState::Failed(failure) if matches!(release.reason, ReleaseReason::Patch(_)) => {
             format!("{}: {}", release.reason.describe().unwrap_or_default(), failure.cause)
         }

@@ -70,8 +70,8 @@ pub(crate) struct DeployArgs {
     /// CPU architecture need them: the others fetch the images from this node
     #[arg(long)]
     with_registry_auth: bool,
-    /// Try the release on a copy of the data, and whether the present one still works afterwards. 'skep up' only
-    /// deploys after a pass
+    /// Try the release on a copy of the data, and check that the present release still works afterwards. 'skep up'
+    /// only deploys after a pass
     #[arg(long)]
     rehearse: bool,
     /// Remove services that are no longer in the Compose files

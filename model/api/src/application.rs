@@ -72,7 +72,7 @@ pub struct DeployRequest {
     /// The client's own warnings. The release keeps them, so that the next deployment need not repeat them.
     pub warnings: BTreeSet<String>,
     pub options: RolloutOptions,
-    /// If present, the cluster deploys newer images by itself.
+    /// The settings of `x-patches`. Without them, the cluster does not deploy newer images.
     pub patches: Option<PatchPolicy>,
 }
 
@@ -378,7 +378,7 @@ pub struct Application {
     pub warnings: BTreeSet<String>,
     /// The rehearsal that runs, or else the last one.
     pub rehearsal: Option<Rehearsal>,
-    /// The end of the log of its `FailedTask`, for a moment after its end. Only admins and its deployers get it.
+    /// The last log lines of the rehearsal's `FailedTask`, until the copy is removed. Only for admins and deployers.
     pub rehearsal_log: Vec<String>,
 }
 

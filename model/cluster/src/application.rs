@@ -81,13 +81,13 @@ pub struct Application {
     /// The next release, while it waits for its backup or its rehearsal.
     #[added]
     pub pending: Option<PendingRelease>,
-    /// The last rehearsal, which may be that of `pending`.
+    /// The running rehearsal, or else the last one.
     #[added]
     pub rehearsal: Option<Rehearsal>,
-    /// Present if the cluster deploys newer images by itself.
+    /// The settings of `x-patches`, if the application has that key.
     #[added]
     pub patches: Option<PatchPolicy>,
-    /// The oldest comes first.
+    /// The digests that `x-patches` has tried, oldest first.
     #[added]
     pub patch_attempts: Vec<PatchAttempt>,
 }

@@ -96,7 +96,7 @@ pub enum Request {
     BackUp {
         volumes: Vec<String>,
         replica: String,
-        /// Those of `volumes` that are not due themselves. See [`crate::backup::Backup::is_companion`].
+        /// The entries of `volumes` whose own schedule has not asked for this backup. See [`crate::backup::Backup::is_companion`].
         companions: BTreeSet<String>,
     },
     /// Fills new copies from backups, and makes them the current ones on one node.

@@ -35,8 +35,8 @@ pub fn of<'a>(tables: &'a Tables, application: &Application) -> Option<&'a Previ
 pub fn budget(tables: &Tables, owner: Owner) -> Option<Budget> {
     let application = tables.application(owner)?;
     if application.is_rehearsal() {
-        // With any budget, nodes prefer production's CPU time and disk space. Internal networks isolate the copy, and its
-        // images come from wherever those of production do.
+        // This budget sets no limit. It only makes nodes give production priority for CPU time and disk space.
+        // All addresses are allowed, so that nodes can pull the images. The copy's internal networks isolate it.
         let allowed = ["0.0.0.0/0", "::/0"].map(|range| range.parse().expect("the range is valid")).into();
         return Some(Budget {
             group: application.id.to_string(),

@@ -149,7 +149,7 @@ pub(crate) fn check_spec<'a>(
     }
 }
 
-pub(super) fn writes_to_volume(service: &Service) -> bool {
+fn writes_to_volume(service: &Service) -> bool {
     service.spec.task_template.container.mounts.iter().any(|mount| mount.local_volume().is_some() && !mount.read_only)
 }
 

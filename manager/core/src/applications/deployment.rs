@@ -297,7 +297,7 @@ fn release_changes(
     start_release(draft, application, new, &deployment.options)
 }
 
-/// Returns whether a service has failed, and no release that has yet to succeed is to blame for that.
+/// Returns whether a service has a failure that no unfinished or failed release has caused.
 fn has_older_fault(tables: &Tables, current: &Release, name: &str, now: Timestamp) -> bool {
     let Some(service) = tables.services.by_name(name) else { return false };
     let is_older = current.state == ReleaseState::Succeeded || current.failing_before.contains(name);

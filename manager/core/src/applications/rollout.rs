@@ -475,7 +475,7 @@ fn record_result(
     };
     let changed = Release { state, ..Release::clone(found) };
 
-    // Nobody watches a patch. Its failure has an alert like any other.
+    // No user waits for a patch, so its success is an alert. `fail` reports failures.
     if let ReleaseReason::Patch(tag) = &changed.reason
         && changed.state == ReleaseState::Succeeded
     {

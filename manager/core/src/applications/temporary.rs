@@ -45,7 +45,7 @@ pub(crate) struct TemporaryCopy {
     pub(crate) volumes: BTreeMap<String, String>,
     /// The settings that were left out, and whose absence may keep a service from working.
     pub(crate) omissions: Vec<String>,
-    /// The mounts among them, each after the name of its original service.
+    /// The mounts that were left out, each with the name of the original service.
     pub(crate) missing_mounts: Vec<(String, Mount)>,
 }
 
@@ -74,7 +74,7 @@ pub(crate) fn create(
     Ok(application)
 }
 
-/// Gives an application without services those of `original`.
+/// Copies the services of `original` into `application`, which has none yet.
 pub(crate) fn fill(
     draft: &mut Draft<'_>,
     original: &Application,
@@ -189,7 +189,7 @@ impl Copier<'_, '_> {
         self.draft.change(|tables, tx| service::create(tables, tx, id, owner, new))?;
         let mut original_ports =
             listening::UsualPorts::of(self.tables, original, self.draft.now()).of_slot(Slot::Replica(1));
-        // As in its release, a new version needs the ports of its routes, and may have dropped others.
+        // A new version may no longer open the old version's ports, so only require those of its routes.
         let route_ports = BTreeSet::from_iter(spec.routes.iter().map(|route| route.port).filter(|&port| port != 0));
         let version = self.copy.application.test_run().and_then(|run| run.rehearses);
         if matches!(version, Some(RehearsedVersion::New(_))) && !route_ports.is_empty() {

@@ -194,14 +194,15 @@ pub(super) fn describe_unused_values(tables: &Tables, failed: &Release, restored
     }
     let describe = |(kind, name)| {
         format!(
-            "The services have the earlier value of {kind} {name} again, but its name stands for the new one. If that \
+            "The services have the earlier value of {kind} {name} again, but the next deployment uses the new one. If that \
              value is wrong, run 'skep {kind} rotate {name}' before the next deployment."
         )
     };
     rotated.into_iter().map(describe).collect()
 }
 
-/// Returns a digest of the services of a release. Each plan gives new secrets and configs other IDs, so it has their content.
+/// Returns a digest of the services of a release. It covers the content of secrets and configs instead of
+/// their IDs, which differ each time that a deployment is planned.
 pub(super) fn fingerprint(tables: &Tables, spec: &ApplicationSpec) -> String {
     let mut digest = Sha256::new();
     secrets_of(spec).for_each(|id| digest.update(encoding::encode(&tables.secrets.get(id).map(|it| it.spec.clone()))));

@@ -123,7 +123,7 @@ pub(crate) fn check_room(tables: &Tables, names: &[String]) -> Result<(), Contro
 }
 
 /// Returns the node that already has the original data, or else a manager. No other node is trusted with it. `size` is
-/// that of all `clones`, and `name` that of one original.
+/// the total size of the `clones`. `name` is the volume that an error mentions.
 fn choose_node(
     tables: &Tables,
     home: Option<NodeId>,

@@ -37,7 +37,7 @@ pub fn merge(tables: &Tables, problems: &mut Vec<Problem>) {
     problems.retain(|_| is_effect.next() == Some(false));
 }
 
-/// Returns the problems among `all` from which those in `effects` follow, and that `effects` lacks.
+/// Returns the problems in `all` that have caused `effects`, unless `effects` already has them.
 #[must_use]
 pub fn causes_of(tables: &Tables, all: &[Problem], effects: &[Problem]) -> Vec<Problem> {
     let causes = Causes::new(tables, all);

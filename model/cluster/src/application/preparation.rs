@@ -40,11 +40,11 @@ pub enum PendingChange {
 pub enum PendingPhase {
     BackupForCopy,
     Rehearsal,
-    /// A rehearsal can take long, so the backup to which a user would return is made after it.
+    /// The backup for undoing the release. It comes after the rehearsal, so that a restore loses few writes.
     Backup,
 }
 
-/// The events before a release has changed its first service.
+/// The backup and the rehearsal of a release, which happen before it changes any service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
@@ -192,6 +192,6 @@ pub struct PatchAttempt {
     pub at: Timestamp,
     /// Whether the digest has failed, or was deployed. Otherwise, the next window has another attempt.
     pub is_final: bool,
-    /// The last error about which the receivers of alerts have heard.
+    /// The last error that was sent as an alert.
     pub reported: String,
 }

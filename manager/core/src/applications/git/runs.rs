@@ -182,7 +182,7 @@ pub(super) fn end_operations(draft: &mut Draft<'_>, before: &GitSource, after: &
     Ok(())
 }
 
-/// Forgets a rebuild whose run has ended. Its commit is still deployed, so a failure is an event, and no problem.
+/// Forgets a rebuild whose run has ended. The commit is still deployed, so a failure only sends an alert.
 pub(super) fn end_rebuild(draft: &mut Draft<'_>, source: &mut GitSource) -> Result<(), ControlError> {
     let tables = draft.base();
     let Some(application) = tables.applications.get(source.application) else { return Ok(()) };

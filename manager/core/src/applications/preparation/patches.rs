@@ -1,6 +1,6 @@
-//! Decides when the cluster replaces an outdated image by itself.
+//! Decides when `x-patches` replaces an outdated image.
 //!
-//! Each tag gets a release of its own, so that an image that fails holds no other one back.
+//! Each tag gets a separate release, so that one bad image does not block the others.
 
 use std::sync::Arc;
 use std::time::Duration;
