@@ -27,7 +27,9 @@ use skep_overlay_net::Overlay;
 use tokio::sync::{OwnedMutexGuard, watch};
 
 use crate::assignments::SecretAndConfigStore;
-use crate::conversion::{SERVICE_ID_LABEL, check_volumes, container_config, ensure_bind_source, log_destination};
+use crate::conversion::{
+    SERVICE_ID_LABEL, check_bind_source, check_volumes, container_config, ensure_bind_source, log_destination,
+};
 use crate::copies::CopyKeeper;
 use crate::exits::TaskExits;
 use crate::images::{ImageAccess, ImagePuller};
@@ -427,6 +429,7 @@ impl TaskRunner {
         }
         for mount in &self.expanded_spec()?.mounts {
             ensure_bind_source(mount)?;
+            check_bind_source(&self.task, mount).await?;
         }
         let containers = self.engine.containers();
         let created =

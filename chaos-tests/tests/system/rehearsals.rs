@@ -1,5 +1,6 @@
 //! Tests the steps of `docs/guide/rehearsals.md`, with a PostgreSQL to which a client keeps writing.
 
+use serde_json::json;
 use skep_chaos_tests::{Host, LIMIT, Terminal, TestCluster, require_root, serve_git};
 
 use crate::sick_nodes::terminal;
@@ -210,10 +211,12 @@ fn patch_builds_the_deployed_commit_on_a_newer_base() {
     shell.write(
         "compose.yaml",
         "x-patches: {window: '* * * * *', min-age: 1s}
-services: {web: {build: ., init: true, command: sleep 999, deploy: {update_config: {monitor: 100ms}}}}",
+services: {web: {build: ., init: true, command: [sh, -ec, 'test $$BASE != 3; exec sleep 999'], deploy: {update_config: {monitor: 100ms}}}}",
     );
+    let commit =
+        "git add .; git -c user.name=Test -c user.email=test@shop.test -c commit.gpgsign=false commit -qm next";
     shell.ok(&format!(
-        "git init -q -b main; git add .; git -c user.name=Test -c user.email=test@shop.test -c commit.gpgsign=false commit -qm one
+        "git init -q -b main; {commit}
         git push -q {git}/shop.git main; skep git add {url} | grep ^ssh-ed25519 >{git}/keys; skep git check"
     ));
     shell.awaits("skep releases", "current");
@@ -224,4 +227,71 @@ services: {web: {build: ., init: true, command: sleep 999, deploy: {update_confi
     shell.prints("skep exec web env", "BASE=2");
     shell.awaits("skep why", "No problems");
     assert!(!shell.ok(STATUS).contains("is behind"));
+
+    // A push takes neither a base that has failed, nor the one from before the patch.
+    publish(3);
+    shell.awaits("skep releases | grep 'not deployed'", "see 'skep logs -p shop-test-");
+    shell.ok(&format!(
+        "echo >>Dockerfile; echo ENV OWN=2 >>Dockerfile; {commit}; git push -q {git}/shop.git main; skep git check"
+    ));
+    shell.awaits("skep exec web sh -c 'echo $OWN on $BASE'", "2 on 2");
+}
+
+#[test]
+fn rules_of_the_files_hold_for_a_client_that_does_not_know_them() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    let host = cluster.host(1);
+    host.import_busybox();
+    let shell = terminal(host);
+    let services =
+        "services: {web: {image: busybox, init: true, command: sleep 999, deploy: {update_config: {monitor: 100ms}}}}";
+    shell.write("compose.yaml", &format!("x-rehearse: true\n{services}"));
+    shell.ok("skep up");
+
+    let deploy_broken = |expected: &str| {
+        let spec =
+            json!({"Name": "shop_web", "TaskTemplate": {"ContainerSpec": {"Image": "busybox", "Args": ["false"]}}});
+        let request = json!({"Services": [{"Spec": spec}], "FollowsCompose": true, "Force": true});
+        let response = host.api().post("/skep/v1/applications/shop/deploy", &request).unwrap();
+        assert_eq!(response.status, 200, "{response:?}");
+        shell.awaits("skep releases --format {{.Status}} | head -n 1", expected);
+    };
+    deploy_broken("not deployed");
+
+    shell.write("compose.yaml", services);
+    shell.ok("skep up");
+    deploy_broken("failed");
+}
+
+#[test]
+fn copy_reads_the_files_of_the_project_but_reaches_no_socket_and_gives_way() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    let host = cluster.host(1);
+    host.import_busybox();
+    let shell = terminal(host);
+    shell.write(
+        "compose.yaml",
+        "services:
+  web:
+    image: busybox
+    init: true
+    command: [sh, -ec, 'grep honey /conf/app.conf; exec sleep ${V}999']
+    volumes: ['./conf:/conf:ro']
+    secrets: [word]
+    deploy: {update_config: {monitor: 100ms}}
+secrets: {word: {file: word}}",
+    );
+    shell.ok("mkdir conf; echo honey >conf/app.conf; echo one >word; V=1 skep up");
+    shell.prints("V=2 skep up --rehearse", "The rehearsal has passed");
+
+    // The kernel kills the copy first, and a new value of a secret does not wait for it.
+    shell.ok("V=3 skep up --rehearse --detach");
+    shell.awaits("skep exec $(skep ps -q --filter name=shop-test) cat /proc/self/oom_score_adj", "900");
+    shell.ok("echo two | skep secret rotate shop_word -");
+    shell.prints("skep releases", "replaced");
+    shell.prints("skep exec web cat /run/secrets/word", "two");
+
+    shell.fails("mkfifo conf/pipe; V=4 skep up --rehearse", "it has a socket, a pipe or a device");
 }

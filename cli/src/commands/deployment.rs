@@ -314,6 +314,7 @@ pub(super) async fn prepare(
         based_on: application.and_then(|found| found.releases.last().map(|newest| newest.number)).unwrap_or(0),
         force: options.force,
         warnings: Default::default(),
+        rehearses: Some(project.rehearses),
         patches: project.patches.clone(),
         options: RolloutOptions { accept: options.consent.accepted(), ..options.rollout.clone() },
     };

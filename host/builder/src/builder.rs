@@ -170,7 +170,10 @@ impl StageBuilder {
             Some(_) if self.plan.options.pull => self.pull(recipient, name, platform).await?,
             // Another node may have a newer base, and have built the running release on it.
             Some(image) if self.plan.options.has_deployed_other_base(name, &image) => {
-                self.pull(recipient, name, platform).await.unwrap_or(image)
+                match self.plan.patched_base(name, platform) {
+                    Some(deployed) => deployed,
+                    None => self.pull(recipient, name, platform).await.unwrap_or(image),
+                }
             }
             Some(image) => image,
             None => self.pull(recipient, name, platform).await?,

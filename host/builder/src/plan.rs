@@ -221,7 +221,19 @@ impl BuildPlan {
         platform: Option<&Platform>,
         image: &Image,
     ) -> Result<(), BuildError> {
-        if self.rights.is_confined() { self.write_entry(&self.pull_key(name, platform), &image.id) } else { Ok(()) }
+        match &self.rights {
+            BuildRights::Root(_) => Ok(()),
+            BuildRights::Confined(client) if client.is_patch => self.write_entry(&patch_key(&image.id), &image.id),
+            BuildRights::Confined(_) => self.write_entry(&self.pull_key(name, platform), &image.id),
+        }
+    }
+
+    /// Returns the base of the running release, if a patch has pulled it. The ID alone gives no right to an image.
+    pub(super) fn patched_base(&self, name: &str, platform: Option<&Platform>) -> Option<Image> {
+        let tag = skep_images::normalize(name);
+        let bases = self.options.deployed_bases.iter().filter(|base| skep_images::normalize(&base.tag) == tag);
+        let mut pulled = bases.filter(|base| self.cache_path(&patch_key(&base.id)).exists());
+        pulled.find_map(|base| self.engine.images().get_for(&base.id, platform).ok())
     }
 
     /// Returns the number of the stage to build.
@@ -418,4 +430,9 @@ impl BuildPlan {
             .and_then(|()| skep_host_files::disk::write_unsynced(&path, result.as_bytes()));
         written.map_err(|error| BuildError::Step { step: "caching a build step".into(), reason: error.to_string() })
     }
+}
+
+/// Returns the key of the entry which says that a patch has pulled the image `id`.
+fn patch_key(id: &str) -> String {
+    cache_key(&["patch", id])
 }

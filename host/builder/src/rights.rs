@@ -30,6 +30,8 @@ pub struct ConfinedClient {
     pub find_image: ImageFinder,
     /// Present if the build is for a preview.
     pub budget: Option<Budget>,
+    /// Whether the build tries newer bases for `x-patches`. Other builds only get one of them once it is deployed.
+    pub is_patch: bool,
 }
 
 /// A function that translates a client's name of an image to that of the host. It returns `None` if the client has no
@@ -109,7 +111,12 @@ mod tests {
     const ROOT: BuildRights = BuildRights::Root(RootRights);
 
     fn confined(id: &str) -> BuildRights {
-        BuildRights::Confined(ConfinedClient { id: id.to_owned(), find_image: Arc::new(|_| None), budget: None })
+        BuildRights::Confined(ConfinedClient {
+            id: id.to_owned(),
+            find_image: Arc::new(|_| None),
+            budget: None,
+            is_patch: false,
+        })
     }
 
     #[test]

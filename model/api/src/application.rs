@@ -72,6 +72,8 @@ pub struct DeployRequest {
     /// The client's own warnings. The release keeps them, so that the next deployment need not repeat them.
     pub warnings: BTreeSet<String>,
     pub options: RolloutOptions,
+    /// The value of `x-rehearse`. Without it, the application keeps both this rule and its `Patches`.
+    pub rehearses: Option<bool>,
     /// The settings of `x-patches`. Without them, the cluster does not deploy newer images.
     pub patches: Option<PatchPolicy>,
 }

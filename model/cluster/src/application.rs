@@ -90,6 +90,9 @@ pub struct Application {
     /// The digests that `x-patches` has tried, oldest first.
     #[added]
     pub patch_attempts: Vec<PatchAttempt>,
+    /// The value of `x-rehearse`. It also holds for clients that do not know that key.
+    #[added]
+    pub requires_rehearsal: bool,
 }
 
 impl Application {
@@ -121,6 +124,7 @@ impl Application {
             rehearsal: None,
             patches: None,
             patch_attempts: Vec::new(),
+            requires_rehearsal: false,
         }
     }
 

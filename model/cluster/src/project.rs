@@ -174,6 +174,12 @@ impl Mount {
         self.kind == MountKind::Bind && !is_system_path(Path::new(&self.source))
     }
 
+    /// Returns whether this is a read-only bind mount of such files, such as `./nginx.conf:ro`.
+    #[must_use]
+    pub fn reads_host_files(&self) -> bool {
+        self.binds_host_files() && self.read_only && !self.binds_daemon_socket()
+    }
+
     /// Returns the directory or the disk of a host that the mount's volume stands for.
     #[must_use]
     pub fn local_device(&self) -> Option<&str> {

@@ -318,6 +318,8 @@ pub(crate) async fn read_deployment(
         directories::find_lost_places(tables, &name, &mut project, node);
     }
 
+    // A client that does not know these settings must not switch them off.
+    let kept = tables.applications.by_name(&name).filter(|_| request.rehearses.is_none());
     Ok(Deployment {
         application: name,
         services,
@@ -345,7 +347,8 @@ pub(crate) async fn read_deployment(
         values: request.values,
         images,
         rehearse: Rehearse::No,
-        patches: request.patches,
+        patches: request.patches.or_else(|| kept?.patches.clone()),
+        requires_rehearsal: request.rehearses == Some(true) || kept.is_some_and(|kept| kept.requires_rehearsal),
     })
 }
 
@@ -505,10 +508,12 @@ async fn submit(
     let ignores_volumes = request.ignores_docker_volumes;
     let mut deployment =
         Box::new(read_deployment(&state, &caller, &tables, name.clone(), request, Purpose::Deploy).await?);
-    if rehearse != Rehearse::No && (deployment.is_preview || !deployment.follows_compose) {
+    let can_rehearse = deployment.follows_compose && !deployment.is_preview;
+    if rehearse != Rehearse::No && !can_rehearse {
         return Err(ApiError::bad_request("only a deployment of 'skep up' can be rehearsed, and no preview or stack"));
     }
-    deployment.rehearse = rehearse;
+    let follows_rule = rehearse == Rehearse::No && can_rehearse && deployment.requires_rehearsal;
+    deployment.rehearse = if follows_rule { Rehearse::First } else { rehearse };
     sign(&mut deployment.options.origin, &caller);
     let (dry_run, mut changes) = dry_run(&tables, &caller, manager.node(), &deployment, values)?;
     let is_changed =

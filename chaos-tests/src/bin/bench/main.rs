@@ -20,6 +20,7 @@ mod overlay;
 mod packet_paths;
 mod pages;
 mod proxy;
+mod rehearsal;
 mod results;
 mod scale;
 mod stores;
@@ -48,7 +49,7 @@ const WITH_CGROUP_V2: [&str; 3] = ["full-node", "health-checks", "scale-up"];
 
 const SNAPSHOT_VARIABLE: &str = "SKEP_SNAPSHOT_INTERVAL";
 
-const BENCHMARKS: [Benchmark; 36] = [
+const BENCHMARKS: [Benchmark; 37] = [
     ("cluster", "one-node", swarm::one_node),
     ("cluster", "scale-up", swarm::scale_up),
     ("cluster", "busy-stop", swarm::busy_stop),
@@ -74,6 +75,7 @@ const BENCHMARKS: [Benchmark; 36] = [
     ("volumes", "idle-volume", volume_costs::idle_volume),
     ("volumes", "many-files", volume_costs::many_files),
     ("volumes", "database-on-xfs", volume_costs::database_on_xfs),
+    ("volumes", "rehearsal", rehearsal::rehearsal),
     ("large clusters", "scale", scale::scale),
     ("large clusters", "stored-tasks", swarm::stored_tasks),
     ("large clusters", "large-mesh", scale::large_mesh),

@@ -42,7 +42,7 @@ pub enum Excess {
     Disk(ByteSize),
     #[error("the rest of the disk is reserved for production")]
     Reserve,
-    #[error("it was the largest preview, and the rest of the disk is reserved for production")]
+    #[error("it was the largest preview or rehearsal, and the rest of the disk is reserved for production")]
     Largest,
     #[error("it has reached its limit of {0} processes")]
     Processes(i64),

@@ -15,6 +15,7 @@ use skep_model::{
 };
 use skep_tables::{Tables, Transaction};
 
+use super::preparation::patches;
 use super::request::{self, Deployment, Notes, Rehearse, RolloutOptions, ServiceRequest};
 use super::services::{self, Direction};
 use super::{directories, internal_networks, monitoring, predecessors, sharing, versions};
@@ -210,7 +211,7 @@ pub(super) fn find_risks(
     found
 }
 
-/// Stores what the next deployment needs to compare its project with this one, and the project's `x-patches`.
+/// Stores what the next deployment needs to compare its project with this one, and its `x-rehearse` and `x-patches`.
 fn remember_project(
     draft: &mut Draft<'_>,
     application: &Application,
@@ -235,6 +236,7 @@ fn remember_project(
         policy.schedule().next_after(draft.now())?;
     }
     changed.patches = deployment.patches.clone().filter(|_| !deployment.is_preview);
+    changed.requires_rehearsal = deployment.requires_rehearsal && !deployment.is_preview;
     if changed == **before { Ok(()) } else { draft.put(changed) }
 }
 
@@ -251,7 +253,10 @@ fn release_changes(
     let repeats_jobs = take_undone_jobs(draft, application, spec)?;
     let has_same_networks = internal_networks::switched(draft, application.owner()).is_empty();
     let has_same_services = current.is_some_and(|current| current.spec.services == new.spec.services);
-    let is_released = !repeats_jobs && has_same_networks && has_same_services;
+    // A rollback pauses patches until the next release.
+    let resumes_patches =
+        deployment.patches.is_some() && application.rollout.is_none() && patches::is_rolled_back(tables, application);
+    let is_released = !repeats_jobs && !resumes_patches && has_same_networks && has_same_services;
     let state = current.map(|current| &current.state);
     if is_released
         && state == Some(&ReleaseState::Deploying)

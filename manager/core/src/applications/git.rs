@@ -65,7 +65,8 @@ pub fn source_of(tables: &Tables, application: ApplicationId) -> Option<&Arc<Git
 }
 
 /// Returns the rebuild for which `principal` deploys, if it is the deployer of an application's repository.
-pub(crate) fn rebuild_by(tables: &Tables, application: ApplicationId, principal: Principal) -> Option<&Rebuild> {
+#[must_use]
+pub fn rebuild_by(tables: &Tables, application: ApplicationId, principal: Principal) -> Option<&Rebuild> {
     let source = source_of(tables, application).filter(|source| principal == Principal::User(source.deployer))?;
     source.branches.get(&source.spec.branch)?.due_rebuild()
 }

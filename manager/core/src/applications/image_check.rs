@@ -94,7 +94,7 @@ pub(crate) fn record(tables: &Tables, tx: &mut Transaction, result: CheckResult,
             key: ProblemKey::new(ProblemSubject::Cluster, ProblemKind::OutdatedImages),
             title: "newer images are available".to_owned(),
             evidence: sentences,
-            ..Problem::new("they often contain security fixes, and Skep only deploys them by itself with x-patches")
+            ..Problem::new("they often contain security fixes")
         };
         alert_events::queue(tables, tx, &summary);
     }

@@ -25,8 +25,8 @@ use skep_model::preview::PendingDeployment;
 use skep_model::risk::{Risk, RiskKind, RiskState};
 use skep_model::user::Principal;
 use skep_model::{
-    Application, ClusterVersion, ObjectKey, Operation, OperationId, Release, ReleaseId, SecretBytes, Timestamp,
-    encoding, with_causes,
+    Application, ClusterVersion, ObjectKey, Operation, OperationId, Release, ReleaseId, SecretBytes, Service,
+    Timestamp, encoding, with_causes,
 };
 use skep_tables::{Key, Tables, Transaction};
 
@@ -287,6 +287,10 @@ fn advance(draft: &mut Draft<'_>, application: &Application, pending: &PendingRe
     if managed_volumes::unfinished(draft.base()).any(|operation| operation.blocker == Some(operation_id(pending))) {
         return Err(ControlError::invalid("a restore needs the application"));
     }
+    // The copy would lack the service, and the release would start it, perhaps in the middle of a recovery.
+    if let Some(service) = stopped_since(draft.base(), application, pending) {
+        return Err(ControlError::invalid(format!("service {} was stopped in the meantime", service.spec.name)));
+    }
 
     let batch = operations::preparation_id(pending.id, pending.phase);
     let result = match pending.phase {
@@ -299,6 +303,18 @@ fn advance(draft: &mut Draft<'_>, application: &Application, pending: &PendingRe
         PendingPhase::Backup => return await_backup(draft, application, pending, batch),
     };
     result.map_or(Ok(()), |result| end_rehearsal(draft, application, pending, result))
+}
+
+/// Returns a service that a user has stopped after the command for `pending`.
+fn stopped_since<'a>(tables: &'a Tables, application: &Application, pending: &PendingRelease) -> Option<&'a Service> {
+    let is_later = |service: &Service| match tables.releases.get(pending.id) {
+        Some(held) => service.meta.version > held.meta.version,
+        None => {
+            tables.operations.get(operation_id(pending)).is_some_and(|it| service.meta.updated_at > it.meta.created_at)
+        }
+    };
+    let mut services = services_of(tables, application).map(AsRef::as_ref);
+    services.find(|service| service.stopped && !service.spec.mode.is_job() && is_later(service))
 }
 
 /// Returns the risk of a deployment in spite of this result. A release that has failed can only skip its rehearsal.
@@ -386,11 +402,6 @@ fn deploy(
 ) -> Result<(), ControlError> {
     let tables = draft.base();
     let held = tables.releases.get(pending.id).ok_or_else(|| ControlError::not_found("release", pending.id))?;
-    // The release would start the service, perhaps in the middle of a recovery.
-    let mut services = services_of(tables, application).filter(|service| !service.spec.mode.is_job());
-    if let Some(service) = services.find(|service| service.stopped && service.meta.version > held.meta.version) {
-        return Err(ControlError::invalid(format!("service {} was stopped in the meantime", service.spec.name)));
-    }
     if let PendingChange::Patch(patch) = &pending.change {
         if let Some(reason) = patches::reason_to_skip(tables, application) {
             return Err(ControlError::invalid(reason));

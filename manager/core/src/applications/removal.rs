@@ -56,6 +56,7 @@ pub(crate) fn start(
         pending: None,
         rehearsal: None,
         patches: None,
+        requires_rehearsal: false,
         monitoring_windows: Vec::new(),
         removal: Some(Removal { operation, volumes }),
         images: Vec::new(),

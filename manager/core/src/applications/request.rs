@@ -76,6 +76,9 @@ pub struct Deployment {
     /// The value of `x-patches`.
     #[added]
     pub patches: Option<PatchPolicy>,
+    /// The value of `x-rehearse`.
+    #[added]
+    pub requires_rehearsal: bool,
 }
 
 /// Whether a deployment is tried on a copy of the data.

@@ -127,7 +127,10 @@ fn update_users(
     for (owner, services) in users {
         let Some(application) = tables.application(owner) else { continue };
         let Some(current) = release(tables, application, application.current) else { continue };
-        operations::require_claims(tables, &operations::deployment_of(application))?;
+        // A release that still waits has changed nothing, and would bring the earlier value back. This one replaces it.
+        if application.pending.is_none() || application.rollout.is_some() {
+            operations::require_claims(tables, &operations::deployment_of(application))?;
+        }
         let spec = services::snapshot(draft.tables(), application, &[&current.spec]);
         let options =
             RolloutOptions { origin: origin.clone(), warnings: current.warnings.clone(), ..RolloutOptions::default() };

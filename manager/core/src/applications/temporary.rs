@@ -152,6 +152,7 @@ impl Copier<'_, '_> {
             ServiceMode::GlobalJob => ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 },
         };
         let task_template = Arc::new(TaskSpec {
+            files_node: task.files_node.filter(|_| container.mounts.iter().any(Mount::reads_host_files)),
             container,
             // The nodes may have no room for a second reservation.
             resources: ResourceRequirements { reservations: None, ..task.resources.clone() },
@@ -405,6 +406,10 @@ impl Copier<'_, '_> {
                 new.image_options.clone_from(&old.image_options);
             }
             MountKind::Bind if old.binds_time_zone() => new.source.clone_from(&old.source),
+            // The node refuses a source with a socket, which could lead to production.
+            MountKind::Bind if old.reads_host_files() && self.copy.application.is_rehearsal() => {
+                new.source.clone_from(&old.source);
+            }
             MountKind::Volume if old.is_anonymous_volume() => {}
             MountKind::Volume if old.local_volume().is_some() => {
                 new.source = self.volume_source(service, old)?;

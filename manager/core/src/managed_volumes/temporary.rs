@@ -137,6 +137,9 @@ fn choose_node(
             if let Some(constraint) = violated_constraint(&service.spec, node) {
                 return Err(format!("a service has the constraint {constraint}"));
             }
+            if service.spec.task_template.files_node.is_some_and(|id| id != node.id) {
+                return Err("a service mounts files of another node".to_owned());
+            }
             if crate::queries::platforms::avoids(tables, &service.spec.task_template, node) {
                 return Err("the image of a service is for another CPU architecture".to_owned());
             }

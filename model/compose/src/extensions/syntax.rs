@@ -22,7 +22,7 @@ keys! {
         /// x-rehearse: true
         /// ```
         ///
-        /// See [Rehearse an update](../guide/rehearsals.md).
+        /// The cluster stores this rule, so it also holds for an older `skep`. See [Rehearse an update](../guide/rehearsals.md).
         rehearse as "x-rehearse": bool,
         /// Lets the cluster rehearse and deploy newer images of the same tags by itself.
         ///

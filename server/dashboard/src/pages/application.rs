@@ -5,8 +5,8 @@ use skep_api_types::application::{Release, ServiceState, ServiceStatus};
 use skep_api_types::git::{Branch, BranchState, Repository};
 use skep_api_types::preview::Preview;
 use skep_manager_core::applications::{git, services_of};
-use skep_model::application::{Application, ReleaseState};
-use skep_model::preparation::{Rehearsal, RehearsalResult, RehearsalStep};
+use skep_model::application::{Application, ReleaseReason, ReleaseState};
+use skep_model::preparation::{Preparation, Rehearsal, RehearsalResult, RehearsalStep};
 use skep_raft_store::Tables;
 
 use super::parts::{BAD, BUSY, Badge, Charts, GOOD, IDLE, Problems, ServiceTable, Time, WARN};
@@ -71,6 +71,8 @@ struct ReleaseRow {
     /// Sentences about its rehearsal and its backup.
     preparation: Vec<String>,
     is_rehearsed: bool,
+    /// Whether it has changed nothing, and therefore has no logs.
+    is_held: bool,
     /// The names of the risks that its author has accepted.
     risks: String,
     /// The release with which it is compared.
@@ -78,8 +80,10 @@ struct ReleaseRow {
     may_return: bool,
 }
 
-pub(super) const fn release_state(state: &ReleaseState) -> Badge {
+pub(super) const fn release_state(state: &ReleaseState, preparation: &Preparation) -> Badge {
     match state {
+        ReleaseState::Deploying if preparation.is_held => Badge(BUSY, "preparing"),
+        ReleaseState::Failed(_) if preparation.is_held => Badge(WARN, "not deployed"),
         ReleaseState::Deploying => Badge(BUSY, "deploying"),
         ReleaseState::Succeeded => Badge(GOOD, "succeeded"),
         ReleaseState::Failed(_) => Badge(BAD, "failed"),
@@ -92,9 +96,9 @@ fn describe_preparation(release: &Release, rehearsal: Option<&Rehearsal>) -> Vec
         Vec::from_iter(rehearsal.iter().flat_map(|rehearsal| &rehearsal.steps).map(RehearsalStep::describe));
     lines
         .extend(rehearsal.iter().flat_map(|rehearsal| &rehearsal.omissions).map(|text| format!("In the copy, {text}")));
-    lines.extend(
-        rehearsal.and_then(|rehearsal| rehearsal.result.as_ref()).map(|it| format!("Result: {}", it.describe())),
-    );
+    // The note of a release that was not deployed already has the result.
+    let result = rehearsal.and_then(|rehearsal| rehearsal.result.as_ref()).filter(|_| !release.preparation.is_held);
+    lines.extend(result.map(|result| format!("Result: {}", result.describe())));
     let backups = release.preparation.backups.iter();
     lines.extend(backups.map(|(id, volume)| format!("Before the release, {volume} was backed up as {id:.8}")));
     if let ReleaseState::Failed(failure) = &release.state {
@@ -117,7 +121,10 @@ impl<'a> ApplicationPage<'a> {
         let mut releases = Vec::<ReleaseRow>::new();
         for release in stored.releases {
             let is_current = release.number == stored.current;
-            let previous = releases.iter().rfind(|earlier| earlier.state.0 != BAD).map(|earlier| earlier.number);
+            let previous = releases
+                .iter()
+                .rfind(|earlier| earlier.state.0 != BAD && !earlier.is_held)
+                .map(|earlier| earlier.number);
             let spec = |number| Some(&skep_manager_core::applications::release(tables, application, number)?.spec);
             let specs = previous.and_then(spec).zip(spec(release.number));
             let running = stored.rehearsal.as_ref().filter(|it| it.operation.to_string() == release.operation);
@@ -127,8 +134,9 @@ impl<'a> ApplicationPage<'a> {
                 preparation: describe_preparation(&release, rehearsal),
                 is_rehearsed: rehearsal.is_some_and(|it| it.result == Some(RehearsalResult::Passed)),
                 risks: Vec::from_iter(accepted.map(|risk| risk.id().to_string())).join(" "),
+                is_held: release.preparation.is_held,
                 number: release.number,
-                state: release_state(&release.state),
+                state: release_state(&release.state, &release.preparation),
                 is_current,
                 time: Time(Some(release.created_at)),
                 user: release.origin.user,
@@ -141,7 +149,11 @@ impl<'a> ApplicationPage<'a> {
                 may_return: may_change && !is_current && release.state == ReleaseState::Succeeded,
                 note: match release.state {
                     ReleaseState::Failed(failure) => {
-                        failure.problem.map_or(failure.cause, |problem| problem.to_string())
+                        let cause = failure.problem.map_or(failure.cause, |problem| problem.to_string());
+                        match &release.reason {
+                            ReleaseReason::Patch(tag) => format!("patch of {tag}: {cause}"),
+                            _ => cause,
+                        }
                     }
                     ReleaseState::Deploying | ReleaseState::Succeeded | ReleaseState::Replaced => {
                         release.reason.describe().unwrap_or_default()

@@ -82,6 +82,7 @@ impl<'a> Row<'a> {
             kind: if application.is_some() { "application" } else { "service" },
             origin: application.and_then(|application| Origin::of(tables, application)),
             state: match rows.as_slice() {
+                _ if application.is_some_and(|copy| copy.is_rehearsal()) => Badge(BUSY, "rehearsing"),
                 _ if mostly_fails && !is_unreachable => Badge(BAD, "failing"),
                 _ if all_run && services.iter().any(|service| idle_note(service).is_some()) => {
                     Badge(WARN, "not serving")
@@ -102,7 +103,9 @@ impl<'a> Row<'a> {
             },
             has_errors: responses.errors > 0,
             crashes: crashes.fold(0, |sum, event| event.count.saturating_add(sum)),
-            release: release.map(|it| (it.number, release_state(&it.state), Time(Some(it.created_at())), subject(it))),
+            release: release.map(|it| {
+                (it.number, release_state(&it.state, &it.preparation), Time(Some(it.created_at())), subject(it))
+            }),
             addresses: rows.into_iter().flat_map(|row| row.addresses).collect(),
         }
     }

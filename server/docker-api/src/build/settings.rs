@@ -9,9 +9,11 @@ use skep_http::{ApiError, State};
 use skep_images::Recipient;
 use skep_images::store::BaseImage;
 use skep_manager_core::access::{preview_limits, registry_logins};
+use skep_manager_core::applications::git;
 use skep_manager_core::nodes::builds;
 use skep_model::Node;
 use skep_model::budget::Budget;
+use skep_model::user::Principal;
 
 use crate::image_scope::{ImageNames, ImageScope};
 
@@ -46,6 +48,9 @@ struct Confinement {
     cache: String,
     images: ImageNames,
     budget: Option<Budget>,
+    /// See [`ConfinedClient::is_patch`].
+    #[serde(default)]
+    is_patch: bool,
 }
 
 /// Returns the terms for a build, or `None` if it is an admin's build for no application.
@@ -71,7 +76,10 @@ pub(super) fn order(scope: &ImageScope, application: &str) -> Option<BuildOrder>
         let budget = owner.and_then(|owner| preview_limits::budget(&scope.tables, owner.owner()));
         // A build that is too large must not stop the version that runs.
         let budget = budget.map(|budget| Budget { group: format!("builds of {}", budget.group), ..budget });
-        Confinement { cache, images: scope.names(), budget }
+        let is_patch = owner
+            .zip(scope.deployer.as_ref())
+            .is_some_and(|(owner, user)| git::rebuild_by(&scope.tables, owner.id, Principal::User(user.id)).is_some());
+        Confinement { cache, images: scope.names(), budget, is_patch }
     });
     Some(BuildOrder {
         is_preview,
@@ -92,12 +100,12 @@ pub(super) async fn other_node(state: &State, application: &str) -> Result<Optio
 
 impl BuildOrder {
     pub(super) fn rights(&self, engine: &Arc<Engine>) -> BuildRights {
-        let Some(Confinement { cache, images, budget }) = self.confinement.clone() else {
+        let Some(Confinement { cache, images, budget, is_patch }) = self.confinement.clone() else {
             return BuildRights::Root(RootRights);
         };
         let engine = engine.clone();
         let find_image = Arc::new(move |name: &str| images.find(engine.images(), name));
-        BuildRights::Confined(ConfinedClient { id: cache, find_image, budget })
+        BuildRights::Confined(ConfinedClient { id: cache, find_image, budget, is_patch })
     }
 
     /// Makes a build give way to the services of this host. Call it when its turn has come.

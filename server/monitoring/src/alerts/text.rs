@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 use skep_manager_core::problems::alerts::Message;
-use skep_model::problem::Problem;
+use skep_model::problem::{Problem, ProblemKind};
 
 /// Maximum number of problems that a text describes. The others are counted.
 const PROBLEMS_MAX: usize = 10;
@@ -63,7 +63,9 @@ impl Text {
                 .iter()
                 .filter(|it| is_effect(it) && it.node == problem.node && problem.services.is_empty());
             let services: Vec<&str> = effects.flat_map(|effect| &effect.services).map(String::as_str).collect();
-            let mut lines = vec![format!("Problem: {}", problem.heading()), format!("Cause: {}", problem.cause)];
+            let is_news = problem.key.kind == ProblemKind::OutdatedImages && problem.remedy.is_empty();
+            let (heading, cause) = if is_news { ("News", "Details") } else { ("Problem", "Cause") };
+            let mut lines = vec![format!("{heading}: {}", problem.heading()), format!("{cause}: {}", problem.cause)];
             lines.extend(problem.evidence.iter().map(|fact| format!("- {fact}")));
             if !services.is_empty() {
                 lines.push(format!("- affected services: {:.500}", services.join(", ")));

@@ -154,6 +154,10 @@ fn check_mount(tables: &Tables, own: Owner, mount: &Mount) -> Result<(), String>
     match mount.kind {
         MountKind::Tmpfs | MountKind::Image => Ok(()),
         MountKind::Bind if mount.binds_time_zone() => Ok(()),
+        // Only the leader fills such a copy, and only a trusted original has the mount.
+        MountKind::Bind if mount.reads_host_files() && tables.application(own).is_some_and(|it| it.is_rehearsal()) => {
+            Ok(())
+        }
         MountKind::Bind => Err(format!("mounts {source} of the host")),
         MountKind::Cluster => {
             refuse_if(source.starts_with("group:"), format!("uses any cluster volume of {source}"))?;

@@ -74,14 +74,18 @@ pub(crate) fn with_outlook(
     }
 }
 
+pub(crate) fn is_rolled_back(tables: &Tables, application: &Application) -> bool {
+    let newest = applied_releases(tables, application).pop();
+    newest.is_some_and(|newest| newest.number != application.current || newest.reason.rollback_target().is_some())
+}
+
 /// Returns why an application is not in the state that its files describe, if so.
 pub(super) fn reason_to_skip(tables: &Tables, application: &Application) -> Option<String> {
     let Some(current) = release(tables, application, application.current) else {
         return Some("it has no release".to_owned());
     };
-    let is_newest = applied_releases(tables, application).last().is_some_and(|newest| newest.id == current.id);
-    if !is_newest || current.reason.rollback_target().is_some() {
-        return Some("it was rolled back".to_owned());
+    if is_rolled_back(tables, application) {
+        return Some("it was rolled back, and 'skep up' has not confirmed that".to_owned());
     } else if current.state != ReleaseState::Succeeded {
         return Some(format!("release {} has not succeeded", current.number));
     } else if let Some(service) = services_of(tables, application).find(|service| service.stopped) {

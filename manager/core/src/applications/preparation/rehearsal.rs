@@ -10,7 +10,7 @@ use skep_model::anonymous_volumes::without_replica;
 use skep_model::backup_test::{RehearsedVersion, TestPhase, TestRun, TestSpec};
 use skep_model::operation::OperationResult;
 use skep_model::preparation::{PendingPhase, PendingRelease, Rehearsal, RehearsalResult, RehearsalStep, Stage};
-use skep_model::{Application, ApplicationId, ClusterVersion, ReleaseId, Service, Task, Timestamp};
+use skep_model::{Application, ApplicationId, ClusterVersion, NodeState, ReleaseId, Service, Task, Timestamp};
 use skep_tables::Tables;
 
 use super::change::{self, Change, Traffic};
@@ -154,6 +154,7 @@ fn fill(
     spec.service = tested.map(|service| temporary::service_name(original, &empty.name, &service.spec.name));
     let run = run(spec);
 
+    draft.put(marked.clone())?;
     let copy = temporary::fill_from(draft, tables, original, marked, services)?;
     backup_tests::check_size(draft)?;
     Ok((copy, run))
@@ -249,6 +250,15 @@ pub(super) fn advance(
         let run = copy.and_then(|copy| copy.test_run()).filter(|run| run.phase != TestPhase::Removing);
         let (copy, run) = copy.zip(run).ok_or_else(|| ControlError::invalid("its copy was removed"))?;
         let mut rehearsal = application.rehearsal.clone().ok_or_else(change::outdated)?;
+        // The node only removes containers. Their volumes go with the copy.
+        if let Some(task) = runs(draft.base(), copy).find(|task| task.status.eviction.is_some()) {
+            return Err(ControlError::invalid(format!("its copy gave way to production: {}", task.status.error)));
+        }
+        // A job on a lost node is not started a second time, so waiting would not help.
+        let mut nodes = runs(draft.base(), copy).filter_map(|task| draft.base().nodes.get(task.node_id?));
+        if let Some(node) = nodes.find(|node| node.status.state == NodeState::Down) {
+            return Err(ControlError::invalid(format!("node {} with a task of its copy is down", node.display_name())));
+        }
 
         let mut result = None;
         match (run.phase, &run.result) {
@@ -308,23 +318,33 @@ fn take_outcome(
         _ if is_disturbed(tables, copy) => {
             RehearsalResult::Impossible(format!("a node has disturbed the copy: {cause}"))
         }
+        _ if is_stopped(tables, copy) => RehearsalResult::Impossible(cause),
         Stage::Backup | Stage::Restore => RehearsalResult::Impossible(cause),
         Stage::Present => {
             RehearsalResult::Impossible(format!("the present release does not work in the isolated copy: {cause}"))
         }
-        Stage::New => RehearsalResult::Failed(cause),
-        Stage::WayBack => RehearsalResult::NoWayBack(cause),
+        // The archive keeps the logs of the copy after its removal.
+        Stage::New => RehearsalResult::Failed(format!("{cause} (see 'skep logs -p {}')", copy.name)),
+        Stage::WayBack => RehearsalResult::NoWayBack(format!("{cause} (see 'skep logs -p {}')", copy.name)),
     })
+}
+
+/// Returns whether a user has stopped or removed services of the copy.
+fn is_stopped(tables: &Tables, copy: &Application) -> bool {
+    services_of(tables, copy).next().is_none() || services_of(tables, copy).any(|service| service.stopped)
 }
 
 /// Returns whether a task of the copy has ended or stopped answering because of its node. Its failure then proves nothing.
 fn is_disturbed(tables: &Tables, copy: &Application) -> bool {
-    let is_disturbed = |task: &Arc<Task>| {
+    runs(tables, copy).any(|task| {
         let node = task.node_id.and_then(|id| tables.nodes.get(id));
-        let is_lost = node.is_some_and(|node| node.status.state != skep_model::NodeState::Ready);
-        task.status.eviction.is_some() || task.status.interruption.is_some() || is_lost
-    };
-    services_of(tables, copy).any(|service| tables.runs_of_service(service.id).any(|task| is_disturbed(&task)))
+        let is_lost = node.is_some_and(|node| node.status.state != NodeState::Ready);
+        task.status.interruption.is_some() || is_lost
+    })
+}
+
+fn runs<'a>(tables: &'a Tables, copy: &'a Application) -> impl Iterator<Item = Arc<Task>> + 'a {
+    services_of(tables, copy).flat_map(|service| tables.runs_of_service(service.id))
 }
 
 /// Takes the next step in replacing the services of the copy by those for `stage`.

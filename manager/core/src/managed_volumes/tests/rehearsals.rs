@@ -273,3 +273,72 @@ fn application_that_a_user_has_touched_is_not_patched() {
         assert!(image_check::notes(&lab.world.tables)[0].contains("Skep does not patch it, because"));
     }
 }
+
+#[test]
+fn stop_ends_a_rehearsal_without_a_verdict() {
+    for rehearse in [Rehearse::First, Rehearse::Only] {
+        let mut lab = with_shop();
+        lab.execute(Command::Deploy { deployment: Box::new(shop(["db:2", "migrate:2", "web:2"], rehearse)) }).unwrap();
+        while !lab.world.tables.tasks.iter().any(|task| task.spec.container.image == "migrate:2") {
+            lab.run_releases(1);
+        }
+        let id = lab.world.tables.services.by_name("shop_web").unwrap().id;
+        lab.execute(Command::StopService { id }).unwrap();
+        step_releases(&mut lab);
+        assert_eq!(lab.application().pending, None);
+        lab.run_releases(400);
+        assert_eq!((lab.application().rehearsal.clone().unwrap().result, lab.images()), (None, FIRST.into()));
+    }
+}
+
+#[test]
+fn deployment_of_the_same_files_resumes_patches_after_a_rollback() {
+    let mut lab = with_shop();
+    publish(&mut lab, "sha256:2");
+    pass_days(&mut lab, 5);
+    let options = RolloutOptions::default();
+    lab.execute(Command::RollBackApplication { name: "shop".into(), to: None, options }).unwrap();
+    lab.run_releases(400);
+    lab.release(shop(FIRST, Rehearse::No));
+
+    for (digest, expected) in [("sha256:2", FIRST[0]), ("sha256:3", "db:1@sha256:3")] {
+        publish(&mut lab, digest);
+        pass_days(&mut lab, 5);
+        assert_eq!(lab.images()[0], expected);
+    }
+}
+
+#[test]
+fn copy_is_removed_as_soon_as_production_needs_its_disk() {
+    let mut lab = with_shop();
+    let deployment = Box::new(shop(["db:2", "migrate:2", "web:2"], Rehearse::First));
+    lab.execute(Command::Deploy { deployment }).unwrap();
+    let mut task = loop {
+        lab.run_releases(1);
+        if let Some(task) = lab.world.tables.tasks.iter().find(|task| task.spec.container.image == "db:2") {
+            break Task::clone(task);
+        }
+    };
+    task.status.state = TaskState::Failed;
+    task.status.eviction = Some(skep_model::task::Eviction::DiskBudget);
+    lab.world.write(vec![Action::Update(task.into())]);
+    step_releases(&mut lab);
+    assert!(matches!(rehearsal_result(&lab), RehearsalResult::Impossible(cause) if cause.contains("gave way")));
+    lab.run_releases(400);
+    assert_eq!(lab.images(), FIRST);
+}
+
+#[test]
+fn rehearsal_ends_when_a_node_of_its_copy_is_lost() {
+    let mut lab = with_shop();
+    lab.world.outcome =
+        |task| if task.spec.container.image == "migrate:2" { TaskState::Running } else { outcome(task) };
+    let deployment = Box::new(shop(["db:2", "migrate:2", "web:2"], Rehearse::First));
+    lab.execute(Command::Deploy { deployment }).unwrap();
+    lab.run_releases(30);
+    let job = lab.world.tables.tasks.iter().find(|task| task.spec.container.image == "migrate:2").unwrap();
+    let number = (1..=3).find(|&number| job.node_id == Some(node(number))).unwrap();
+    lab.world.node(number, |node| node.status.state = NodeState::Down);
+    step_releases(&mut lab);
+    assert!(matches!(rehearsal_result(&lab), RehearsalResult::Impossible(cause) if cause.contains("is down")));
+}
