@@ -42,7 +42,7 @@ use skep_chaos_tests::{is_root, program};
 type Benchmark = (&'static str, &'static str, fn());
 
 /// The benchmarks that have no figures in a table, and only run when they are named.
-const ON_REQUEST: [&str; 3] = ["commands", "packet-paths", "rejoin"];
+const ON_REQUEST: [&str; 4] = ["commands", "packet-paths", "rehearsal", "rejoin"];
 
 /// The benchmarks whose figures depend on the version of cgroups. They use v2, as most hosts do.
 const WITH_CGROUP_V2: [&str; 3] = ["full-node", "health-checks", "scale-up"];
