@@ -15,7 +15,6 @@ use skep_model::{
 };
 use skep_tables::{Tables, Transaction};
 
-use super::preparation::patches;
 use super::request::{self, Deployment, Notes, Rehearse, RolloutOptions, ServiceRequest};
 use super::services::{self, Direction};
 use super::{directories, internal_networks, monitoring, predecessors, sharing, versions};
@@ -24,7 +23,7 @@ use crate::access::{self, Rights, owned_images};
 use crate::managed_volumes::rename;
 use crate::outcome::{ControlError, ControlErrorKind};
 use crate::plan::draft::Draft;
-use crate::queries::releases::{applied_releases, release, releases, services_of};
+use crate::queries::releases::{applied_releases, is_rolled_back, release, releases, services_of};
 use crate::risks::{self, Change, Source};
 use crate::services::host_names;
 use crate::services::orchestrator::readiness::{self, Readiness};
@@ -255,7 +254,7 @@ fn release_changes(
     let has_same_services = current.is_some_and(|current| current.spec.services == new.spec.services);
     // A rollback pauses patches until the next release.
     let resumes_patches =
-        deployment.patches.is_some() && application.rollout.is_none() && patches::is_rolled_back(tables, application);
+        deployment.patches.is_some() && application.rollout.is_none() && is_rolled_back(tables, application);
     let is_released = !repeats_jobs && !resumes_patches && has_same_networks && has_same_services;
     let state = current.map(|current| &current.state);
     if is_released

@@ -22,6 +22,12 @@ pub fn applied_releases<'a>(tables: &'a Tables, application: &Application) -> Ve
     found
 }
 
+/// Returns whether the last change of an application was a rollback, by a user or by the cluster.
+pub(crate) fn is_rolled_back(tables: &Tables, application: &Application) -> bool {
+    let newest = applied_releases(tables, application).pop();
+    newest.is_some_and(|newest| newest.number != application.current || newest.reason.rollback_target().is_some())
+}
+
 /// Returns the release of an application with this number, if it is still kept.
 #[must_use]
 pub fn release<'a>(tables: &'a Tables, application: &Application, number: u64) -> Option<&'a Arc<Release>> {

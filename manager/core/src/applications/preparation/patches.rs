@@ -21,7 +21,7 @@ use crate::outcome::ControlError;
 use crate::plan::alert_events;
 use crate::plan::draft::Draft;
 use crate::plan::wakeup::NextWakeup;
-use crate::queries::releases::{applied_releases, release, services_of};
+use crate::queries::releases::{is_rolled_back, release, services_of};
 use crate::{problems, risks};
 
 /// The time after the opening of a window in which patches may begin.
@@ -72,11 +72,6 @@ pub(crate) fn with_outlook(
         Some(reason) => format!("Skep does not patch it, because {reason}. {remedy}"),
         None => format!("Skep tries it in a window of x-patches. {remedy}"),
     }
-}
-
-pub(crate) fn is_rolled_back(tables: &Tables, application: &Application) -> bool {
-    let newest = applied_releases(tables, application).pop();
-    newest.is_some_and(|newest| newest.number != application.current || newest.reason.rollback_target().is_some())
 }
 
 /// Returns why an application is not in the state that its files describe, if so.
