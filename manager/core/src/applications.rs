@@ -60,5 +60,5 @@ pub use self::rollback::default_target;
 pub use self::rollout::progress;
 pub use self::services::running_spec;
 pub use crate::queries::releases::{applied_releases, changes_since, follows_compose, release, releases, services_of};
-pub use crate::services::orchestrator::forecast::ServiceForecast;
-pub use crate::services::orchestrator::readiness::{Readiness, ServiceProgress};
+pub use crate::services::forecast::ServiceForecast;
+pub use skep_orchestrator::readiness::{Readiness, ServiceProgress};

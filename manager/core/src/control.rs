@@ -53,8 +53,8 @@ use crate::routes::route_errors::{self, RouteTraffic};
 use crate::routes::{self, certificates, floating_ip, public_addresses};
 use crate::services::autoscaling::{self, ServiceLoad};
 use crate::services::network_capacity;
-use crate::services::orchestrator::rebalance;
 use crate::services::{csi_volume, network, one_off, payload, service, service_state};
+use skep_orchestrator::rebalance;
 
 pub use cancellation::supervise_operations;
 pub use request::{RequestId, outcome_after_retry};
@@ -768,7 +768,9 @@ fn fill(
         Command::SetDashboardRoute { route } => routes::set_dashboard(tables, tx, route.map(|route| *route)),
         Command::RetryCertificate { host } => certificates::retry(tables, tx, &host),
         Command::Alerts { command } => alerts::execute(tables, tx, new, command),
-        Command::Rebalance => Ok(rebalance::start(tables, tx, new)),
+        Command::Rebalance => {
+            Ok(rebalance::start(tables, tx, new).map_or(Outcome::Done, |id| Outcome::Created(id.to_string())))
+        }
         Command::Autoscale { loads } => Ok(autoscaling::scale(tables, tx, &loads)),
         Command::EndLogHandover { id, error } => Ok(node::end_log_handover(tables, tx, id, error)),
         Command::ReportTraffic { routes } => Ok(route_errors::observe(tables, tx, &routes)),

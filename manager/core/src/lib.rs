@@ -15,7 +15,7 @@ pub mod problems;
 // Roles, reboots, upgrades and removals.
 pub mod nodes;
 
-// Services, their tasks and their networks.
+// The commands for services and their networks, and the inputs of the orchestrator.
 pub mod services;
 
 // The changes that need the consent of a user.

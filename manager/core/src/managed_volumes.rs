@@ -1,10 +1,9 @@
 //! Keeps track of the managed volumes of services, and moves, copies and backs them up (ADR 51).
 //!
-//! Everything here is a pure function of the store. The orchestrator calls [`plan`] before it plans
+//! Everything here is a pure function of the store. The leader calls [`plan`] before it plans
 //! tasks, so one writer decides both when a copy is replaced and where a task may start.
 //!
-//! - [`Catalog`] has the records, brought up to date with the reports of the nodes.
-//! - `choice` selects the copy for a task. `neighbours` finds a node for all users of a shared volume.
+//! - [`skep_orchestrator::volumes`] has the records, and selects the copy for a task.
 //! - `split` explains how to join the copies of a volume that should have only one.
 //! - `commands` and `schedule` create operations. `start` and `steps` carry them out.
 //! - `backup_plans` and `backup_sets` decide when backups are made, of what, and for how long they stay.
@@ -20,22 +19,15 @@
 
 mod backup_plans;
 mod backup_sets;
-pub mod bind_mounts;
-mod catalog;
-pub(crate) mod choice;
 pub(crate) mod commands;
 pub mod directories;
 pub(crate) mod evacuation;
 mod failed_restore;
 pub(crate) mod findings;
-mod group;
-pub(crate) mod holds;
 mod joint_pause;
 mod joint_switch;
 mod last_writes;
 mod migrations;
-pub(crate) mod mounts;
-pub(crate) mod neighbours;
 pub mod orders;
 mod outcome;
 mod problems;
@@ -73,6 +65,9 @@ pub use reverted::{lacks_directory, reverted_to, unknown_copies};
 pub(crate) use schedule::failover_after_loss;
 
 use skep_model::{Timestamp, with_causes};
+pub use skep_orchestrator::volumes::bind_mounts;
+use skep_orchestrator::volumes::{catalog, group};
+pub(crate) use skep_orchestrator::volumes::{choice, holds, mounts, neighbours};
 use skep_tables::{Tables, Transaction};
 
 use crate::outcome::ControlError;

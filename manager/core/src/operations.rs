@@ -26,7 +26,7 @@ pub use self::headers::end;
 pub(crate) use self::headers::{Author, end_in, end_update, record_all, record_changes, transaction_of};
 pub use self::ids::{of_adoption as adoption_id, of_demotion as demotion_id, of_rotation as rotation_id};
 pub(crate) use self::ids::{
-    of_preparation as preparation_id, of_preview_removal as preview_removal_id, of_update as update_id, same as id_from,
+    of_preparation as preparation_id, of_preview_removal as preview_removal_id, same as id_from,
 };
 pub(crate) use self::listing::problems;
 pub use self::listing::{describe_progress, list, notes};

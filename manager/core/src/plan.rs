@@ -1,6 +1,6 @@
-//! The parts of every plan: its draft of the cluster state, its limits, its alerts, and the time of the next one.
+//! The parts of every plan: its alerts, and from the orchestrator its draft, its limits and the time of the next one.
 
 pub(crate) mod alert_events;
-pub(crate) mod draft;
-pub mod entry_limits;
-pub mod wakeup;
+
+pub(crate) use skep_orchestrator::draft;
+pub use skep_orchestrator::{entry_limits, wakeup};

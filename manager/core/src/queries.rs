@@ -1,4 +1,5 @@
 //! Lookups of releases and platforms, which several subjects share.
 
-pub mod platforms;
 pub(crate) mod releases;
+
+pub use skep_orchestrator::platforms;

@@ -20,6 +20,7 @@ use skep_model::route::{self, PAGE_LEN_MAX, PROXY_PORTS, Route, RoutePause, pars
 use skep_model::{
     NetworkAttachment, Node, NodeId, Object, ObjectKey, Owner, Service, ServiceId, ServiceSpec, TaskState, Timestamp,
 };
+pub use skep_orchestrator::allocator::proxies;
 use skep_pki::server_certificate;
 use skep_tables::{Action, Key, Tables, Transaction};
 
@@ -78,12 +79,6 @@ pub fn selected_nodes(tables: &Tables) -> Vec<&Arc<Node>> {
     let constraints: Vec<Constraint> =
         settings(tables).constraints.iter().filter_map(|constraint| constraint.parse().ok()).collect();
     tables.nodes.iter().filter(|node| constraints.iter().all(|constraint| constraint.is_satisfied_by(node))).collect()
-}
-
-/// Returns the addresses of the proxies in the ingress network. Only their nodes get routes and keys.
-pub fn proxies(tables: &Tables) -> impl Iterator<Item = &Arc<NetworkAttachment>> {
-    let ingress = tables.networks.find(Key::Ingress);
-    ingress.flat_map(|network| tables.attachments.in_network(network.id)).map(|(_, attachment)| attachment)
 }
 
 /// Returns whether an attachment belongs to a proxy. Only the leader creates attachments in the

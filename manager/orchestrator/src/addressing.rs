@@ -13,8 +13,7 @@ use skep_model::{
 use skep_tables::{Tables, Transaction};
 
 use super::{ClusterSnapshot, TaskChange, TaskIdGenerator};
-use crate::routes;
-use crate::services::allocator::{self, AddressAllocator};
+use crate::allocator::{self, AddressAllocator};
 
 /// Moves each new task to PENDING if all of its networks have a free address. Otherwise, the task stays NEW, with the
 /// reason in its status.
@@ -70,9 +69,9 @@ pub(super) fn finish(
 /// Proxies get at most half of the ingress network, so that tasks can still start.
 pub(super) fn plan_proxies(cluster: &ClusterSnapshot<'_>, tx: &mut Transaction) -> Vec<NodeId> {
     let tables = cluster.tables;
-    let mut missing: BTreeSet<NodeId> = routes::selected_nodes(tables).into_iter().map(|node| node.id).collect();
+    let mut missing: BTreeSet<NodeId> = (cluster.rules.proxy_nodes)(tables).into_iter().map(|node| node.id).collect();
     let mut room = allocator::ingress(tables).map_or(0, |ingress| ingress.range().len() / 2);
-    for attachment in routes::proxies(tables).filter(|attachment| cluster.tables.nodes.contains(attachment.node)) {
+    for attachment in allocator::proxies(tables).filter(|attachment| cluster.tables.nodes.contains(attachment.node)) {
         let is_needed = missing.remove(&attachment.node);
         if is_needed {
             room = room.saturating_sub(1);
@@ -179,7 +178,7 @@ mod tests {
     use skep_tables::Action;
 
     use super::NetworkRank;
-    use crate::services::orchestrator::tests::{World, replicated};
+    use crate::tests::{World, replicated};
 
     #[test]
     fn networks_of_the_own_application_are_searched_first() {
@@ -190,8 +189,10 @@ mod tests {
         networks.sort_by_key(|&(name, application)| {
             let spec = NetworkSpec { name: name.into(), ..NetworkSpec::default() };
             let cluster = skep_model::fixtures::cluster();
-            let network = crate::services::network::build_network(&[], &[].into(), &cluster, spec).unwrap();
-            NetworkRank::of(&world.tables, &Network { owner: application.owner(), ..network }, shop.owner())
+            let (subnet, gateway) = crate::allocator::subnet(&[], &[].into(), &cluster, &spec).unwrap();
+            let (id, owner) = (NetworkId::random(), application.owner());
+            let network = Network { id, meta: Meta::default(), owner, spec, subnet, gateway, v6: None, cursor: 0 };
+            NetworkRank::of(&world.tables, &network, shop.owner())
         });
         assert_eq!(networks.map(|(name, _)| name), ["shop_default", "proxy", "blog_default"]);
     }

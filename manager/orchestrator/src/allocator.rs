@@ -19,7 +19,7 @@ use skep_model::{
 };
 use skep_tables::{Key, Tables, Transaction};
 
-use crate::outcome::{ControlError, ControlErrorKind};
+use crate::error::{ControlError, ControlErrorKind};
 
 /// The range from which a published port is chosen if the service's spec does not name one.
 const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
@@ -29,7 +29,7 @@ const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 ///
 /// Avoids the subnets in `routed`, to which nodes have routes, unless the pools have no other. If possible, also avoids
 /// the /16 around them: a server in a cloud often has no route for the rest of its private network.
-pub(crate) fn subnet(
+pub fn subnet(
     others: &[&Network],
     routed: &BTreeSet<Subnet>,
     cluster: &Cluster,
@@ -90,7 +90,7 @@ fn candidates(pool: Subnet, prefix_len: u8) -> impl Iterator<Item = Subnet> {
 
 /// Returns a network's IPv6 subnet and gateway. If the spec has no IPv6 subnet, generates one from
 /// the unique local addresses (RFC 4193).
-pub(crate) fn ipv6_config(
+pub fn ipv6_config(
     others: &[&Network],
     spec: &NetworkSpec,
     subnet: Subnet,
@@ -189,7 +189,7 @@ impl<'a> AddressAllocator<'a> {
 
     /// Marks `network` so that [`write`](Self::write) updates it even if no address is allocated.
     /// The transaction then conflicts with concurrent ones that allocate in the same network.
-    pub(crate) fn touch(&mut self, network: &Network) {
+    pub fn touch(&mut self, network: &Network) {
         self.cursors.entry(network.id).or_insert(network.cursor);
     }
 
@@ -240,7 +240,7 @@ pub fn ingress(tables: &Tables) -> Option<&Arc<Network>> {
 
 /// Allocates the published ports of a service. An automatically assigned port keeps the number that
 /// it had in `before`, if possible.
-pub(crate) fn ports(
+pub fn ports(
     tables: &Tables,
     service: ServiceId,
     before: &[PortConfig],
@@ -297,7 +297,7 @@ pub(crate) fn ports(
 
 /// Allocates the open ports and the virtual IPs for the spec of a service. Keeps those of its present endpoint, if
 /// possible.
-pub(crate) fn endpoint(tables: &Tables, tx: &mut Transaction, service: &Service) -> Result<Endpoint, ControlError> {
+pub fn endpoint(tables: &Tables, tx: &mut Transaction, service: &Service) -> Result<Endpoint, ControlError> {
     let Service { id, spec, endpoint: before, closed_frontends, .. } = service;
     let requested = spec.endpoint_spec.clone().unwrap_or_default();
     let open = Vec::from_iter(spec.ports().filter(|port| !closed_frontends.contains(&port.frontend())).cloned());
@@ -347,14 +347,17 @@ fn port_conflict(service: &Service, requested: &PortConfig) -> Option<PublishMod
 }
 
 /// Returns the overlay networks that a service's tasks join, the ingress network first.
-pub(crate) fn networks_of_service<'a>(
-    tables: &'a Tables,
-    spec: &'a ServiceSpec,
-) -> impl Iterator<Item = &'a Arc<Network>> {
+pub fn networks_of_service<'a>(tables: &'a Tables, spec: &'a ServiceSpec) -> impl Iterator<Item = &'a Arc<Network>> {
     let ingress = spec.ingress_ports().next().and_then(|_| ingress(tables));
     let named =
         spec.task_template.networks.iter().filter_map(|requested| tables.networks.get(requested.target.parse().ok()?));
     ingress.into_iter().chain(named)
+}
+
+/// Returns the addresses of the proxies in the ingress network. Only their nodes get routes and keys.
+pub fn proxies(tables: &Tables) -> impl Iterator<Item = &Arc<skep_model::NetworkAttachment>> {
+    let ingress = tables.networks.find(Key::Ingress);
+    ingress.flat_map(|network| tables.attachments.in_network(network.id)).map(|(_, attachment)| attachment)
 }
 
 #[cfg(test)]

@@ -16,8 +16,8 @@ use skep_tables::Key;
 
 use super::ClusterSnapshot;
 use super::service_plan::ServicePlan;
-use crate::managed_volumes::Catalog;
-use crate::managed_volumes::mounts::names_in_spec;
+use crate::volumes::Catalog;
+use crate::volumes::mounts::names_in_spec;
 
 /// The nodes on which a task may run, the best one first. If there is none, the task has to wait.
 pub(super) struct RequiredNodes {
@@ -156,7 +156,7 @@ mod tests {
     use skep_tables::Action;
 
     use super::*;
-    use crate::services::orchestrator::tests::{World, replicated, with_update};
+    use crate::tests::{World, replicated, with_update};
 
     /// Adds a service with one replica next to the world's service `web`.
     fn add_service(world: &mut World, name: &str, task: TaskSpec) {
@@ -215,7 +215,7 @@ mod tests {
         let mut world = World::new(1, with_update(1, config));
         add_service(&mut world, "guest", network_guest("web"));
         world.update(|spec| spec.force_update = 1);
-        let plan = crate::services::orchestrator::plan(&world.tables, world.now, &mut skep_model::TaskId::random);
+        let plan = crate::plan(&world.tables, world.now, &mut skep_model::TaskId::random);
         world.write(plan.transaction.actions);
         let tasks = world.tables.tasks_of_service(world.service().id);
         let desired: BTreeSet<_> = tasks.map(|task| task.desired_state).collect();

@@ -12,7 +12,7 @@ use skep_tables::Tables;
 
 use super::service_plan::{ServicePlan, has_other_container_settings};
 use super::{StoreOperation, TaskChange};
-use crate::queries::releases::follows_compose;
+use crate::owners::follows_compose;
 
 /// Gives each task that the plan creates the container of its slot, if that has the right settings.
 pub(super) fn pass_on(plan: &mut ServicePlan) {

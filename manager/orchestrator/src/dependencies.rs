@@ -38,7 +38,7 @@ pub(super) fn awaits_dependents(tables: &Tables, service: &Service, now: Timesta
 
 /// Returns a message that names the dependency for which `service` waits, or `None` if the service
 /// does not wait.
-pub(super) fn waiting_reason(tables: &Tables, service: &Service) -> Option<String> {
+pub fn waiting_reason(tables: &Tables, service: &Service) -> Option<String> {
     if tables.adoption_of_owner(service.owner).is_some_and(|adoption| adoption.waiting_services.contains(&service.id)) {
         return Some("waits until the other adopted services run".to_owned());
     }
@@ -51,7 +51,7 @@ pub(super) fn waiting_reason(tables: &Tables, service: &Service) -> Option<Strin
 
 /// Returns the name of the dependency for which `service` waits, and a text such as "waits until db is
 /// healthy".
-pub(crate) fn awaited<'a>(tables: &Tables, service: &'a Service) -> Option<(&'a str, String)> {
+pub fn awaited<'a>(tables: &Tables, service: &'a Service) -> Option<(&'a str, String)> {
     first_unmet(tables, service).map(|(dependency, wait)| (dependency.service.as_str(), wait.reason))
 }
 
@@ -87,7 +87,7 @@ fn first_unmet<'a>(tables: &Tables, service: &'a Service) -> Option<(&'a Depende
 ///
 /// Once a service has run, an unmet dependency delays its updates, but not the restarts of its
 /// tasks.
-pub(crate) fn has_run(tables: &Tables, service: &Service) -> bool {
+pub fn has_run(tables: &Tables, service: &Service) -> bool {
     let mut ran = tables.tasks_of_service(service.id).filter(|task| task.running_since.is_some());
     // A service that has got its spec while it was stopped has no update that could wait. It waits like a new one.
     let has_no_update = service.awaits_dependencies && service.update_status.is_none();
@@ -95,7 +95,7 @@ pub(crate) fn has_run(tables: &Tables, service: &Service) -> bool {
 }
 
 /// Returns whether a stop has interrupted the wait of an update for its dependencies, so that the spec has never run.
-pub(crate) fn has_interrupted_update(tables: &Tables, service: &Service) -> bool {
+pub fn has_interrupted_update(tables: &Tables, service: &Service) -> bool {
     let ran = || tables.tasks_of_service(service.id).filter(|task| task.running_since.is_some());
     let last = ran().max_by_key(|task| task.meta.version);
     let has_run_previous =

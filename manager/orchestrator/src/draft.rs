@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use skep_model::{Object, ObjectKey, Timestamp};
 use skep_tables::{Action, Tables, Transaction};
 
-use crate::outcome::ControlError;
+use crate::error::ControlError;
 
 /// A private copy of the cluster state. Each change sees the earlier ones, so the functions for
 /// single objects also check and allocate for a whole application.
-#[derive(Clone)]
-pub(crate) struct Draft<'a> {
+#[derive(Clone, Debug)]
+pub struct Draft<'a> {
     base: &'a Tables,
     tables: Tables,
     now: Timestamp,
@@ -20,25 +20,25 @@ pub(crate) struct Draft<'a> {
 }
 
 impl<'a> Draft<'a> {
-    pub(crate) fn new(base: &'a Tables, now: Timestamp) -> Self {
+    pub fn new(base: &'a Tables, now: Timestamp) -> Self {
         Self { base, tables: base.clone(), now, changed: Vec::new() }
     }
 
-    pub(crate) const fn tables(&self) -> &Tables {
+    pub const fn tables(&self) -> &Tables {
         &self.tables
     }
 
     /// Returns the state without the changes.
-    pub(crate) const fn base(&self) -> &'a Tables {
+    pub const fn base(&self) -> &'a Tables {
         self.base
     }
 
-    pub(crate) const fn now(&self) -> Timestamp {
+    pub const fn now(&self) -> Timestamp {
         self.now
     }
 
     /// Applies the transaction that `make` fills. If either fails, the draft does not change.
-    pub(crate) fn change<T>(
+    pub fn change<T>(
         &mut self,
         make: impl FnOnce(&Tables, &mut Transaction) -> Result<T, ControlError>,
     ) -> Result<T, ControlError> {
@@ -51,7 +51,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Creates an object. Fails if one has its ID.
-    pub(crate) fn create(&mut self, object: impl Into<Object>) -> Result<(), ControlError> {
+    pub fn create(&mut self, object: impl Into<Object>) -> Result<(), ControlError> {
         self.change(|_, transaction| {
             transaction.create(object);
             Ok(())
@@ -59,7 +59,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Creates an object, or replaces the one with its id.
-    pub(crate) fn put(&mut self, object: impl Into<Object>) -> Result<(), ControlError> {
+    pub fn put(&mut self, object: impl Into<Object>) -> Result<(), ControlError> {
         let mut object = object.into();
         self.change(|tables, transaction| {
             match tables.get(object.key()) {
@@ -73,7 +73,7 @@ impl<'a> Draft<'a> {
         })
     }
 
-    pub(crate) fn delete(&mut self, key: ObjectKey) -> Result<(), ControlError> {
+    pub fn delete(&mut self, key: ObjectKey) -> Result<(), ControlError> {
         self.change(|tables, transaction| {
             tables.get(key).inspect(|stored| transaction.delete(key, stored.meta().version));
             Ok(())
@@ -81,7 +81,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the transaction that makes all changes, with one action for each object.
-    pub(crate) fn transaction(&self) -> Transaction {
+    pub fn transaction(&self) -> Transaction {
         let mut transaction = Transaction::new(self.now);
         let mut seen = BTreeSet::new();
         for key in self.changed.iter().copied().filter(|&key| seen.insert(key)) {

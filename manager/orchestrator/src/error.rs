@@ -1,15 +1,11 @@
-//! The results of commands: what they have created, or why they have failed.
+//! The reasons why the leader refuses a change.
 
+use skep_model::csi_volume::CsiVolumeSpecError;
+use skep_model::network::NetworkSpecError;
+use skep_model::secret::PayloadError;
+use skep_model::spec_error::ServiceSpecError;
 use skep_model::{Extensible, Meta};
 use skep_tables::TransactionError;
-
-/// The result of a successful command.
-#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
-pub enum Outcome {
-    Done,
-    /// The id of the created object.
-    Created(String),
-}
 
 /// The kind of a [`ControlError`]. Callers handle each kind differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Extensible)]
@@ -113,5 +109,49 @@ impl From<TransactionError> for ControlError {
             TransactionError::TooLarge(_) | TransactionError::Unreadable(_) => ControlErrorKind::Invalid,
         };
         Self::new(reason, rejection)
+    }
+}
+
+impl From<CsiVolumeSpecError> for ControlError {
+    fn from(error: CsiVolumeSpecError) -> Self {
+        Self::invalid(error)
+    }
+}
+
+impl From<NetworkSpecError> for ControlError {
+    fn from(error: NetworkSpecError) -> Self {
+        let reason = match error {
+            NetworkSpecError::Unsupported { .. } => ControlErrorKind::Unsupported,
+            NetworkSpecError::Name(_) | NetworkSpecError::Invalid(_) => ControlErrorKind::Invalid,
+        };
+        Self::new(reason, error)
+    }
+}
+
+impl From<PayloadError> for ControlError {
+    fn from(error: PayloadError) -> Self {
+        let reason = match error {
+            PayloadError::Unsupported { .. } => ControlErrorKind::Unsupported,
+            PayloadError::Name(_)
+            | PayloadError::Empty { .. }
+            | PayloadError::TooLarge { .. }
+            | PayloadError::Template { .. } => ControlErrorKind::Invalid,
+        };
+        Self::new(reason, error)
+    }
+}
+
+impl From<ServiceSpecError> for ControlError {
+    fn from(error: ServiceSpecError) -> Self {
+        let reason = match error {
+            ServiceSpecError::Unsupported(_) => ControlErrorKind::Unsupported,
+            ServiceSpecError::Name(_)
+            | ServiceSpecError::NoImage
+            | ServiceSpecError::Replicas(_)
+            | ServiceSpecError::Constraint(_)
+            | ServiceSpecError::OutOfRange { .. }
+            | ServiceSpecError::Invalid(_) => ControlErrorKind::Invalid,
+        };
+        Self::new(reason, error)
     }
 }

@@ -11,10 +11,10 @@ use skep_model::task::Slot;
 use skep_model::{Application, ApplicationId, Service, ServiceMode, Task};
 use skep_tables::Tables;
 
-use crate::managed_volumes::stored;
-use crate::outcome::ControlError;
-use crate::plan::draft::Draft;
-use crate::queries::releases::services_of;
+use crate::draft::Draft;
+use crate::error::ControlError;
+use crate::owners::services_of;
+use crate::volumes::stored;
 
 /// The number of hexadecimal digits in a name, as in the short ID of a container.
 const NAME_LEN: usize = 12;
@@ -22,7 +22,7 @@ const NAME_LEN: usize = 12;
 const FOLLOWING_REPLICAS_MAX: u64 = 100;
 
 /// Returns the host name for a new task, or `None` if the spec or the container decides.
-pub(crate) fn of_replica(tables: &Tables, service: &Service, slot: Slot) -> Option<String> {
+pub fn of_replica(tables: &Tables, service: &Service, slot: Slot) -> Option<String> {
     let application = tables.application(service.owner)?;
 
     let task = &service.spec.task_template;
@@ -49,12 +49,12 @@ fn name_in(application: &Application, service: &str, slot: Slot) -> Option<Strin
 
 /// Returns a service's name without the application prefix. A copy of the application gets the same data, so it
 /// needs the same host names.
-pub(crate) fn key(application: &Application, service: &str) -> String {
+pub fn key(application: &Application, service: &str) -> String {
     service.strip_prefix(&format!("{}_", application.name)).unwrap_or(service).to_owned()
 }
 
 /// Lets the replicas of an application keep the names that they have now.
-pub(crate) fn keep(draft: &mut Draft<'_>, id: ApplicationId) -> Result<(), ControlError> {
+pub fn keep(draft: &mut Draft<'_>, id: ApplicationId) -> Result<(), ControlError> {
     match draft.tables().applications.get(id) {
         Some(application) if !matches!(application.host_names, HostNames::PerReplica(_)) => {
             let host_names = present_names(draft.tables(), application);
@@ -65,11 +65,7 @@ pub(crate) fn keep(draft: &mut Draft<'_>, id: ApplicationId) -> Result<(), Contr
 }
 
 /// Gives a renamed service the host names that belong to its data. `renamed` has the old and new names of volumes.
-pub(crate) fn follow_data(
-    draft: &mut Draft<'_>,
-    id: ApplicationId,
-    renamed: &[(String, String)],
-) -> Result<(), ControlError> {
+pub fn follow_data(draft: &mut Draft<'_>, id: ApplicationId, renamed: &[(String, String)]) -> Result<(), ControlError> {
     let (before, after) = (draft.base(), draft.tables().clone());
     let Some(application) = after.applications.get(id) else { return Ok(()) };
     let HostNames::PerReplica(mut names) = application.host_names.clone() else { return Ok(()) };

@@ -16,32 +16,44 @@
 //! affected since (ADR 56). A new planner plans all services, and both must always give the same result.
 
 mod addressing;
+pub mod allocator;
 mod colocation;
 mod containers;
 mod csi_volumes;
-pub(crate) mod dependencies;
-pub(crate) mod forecast;
+pub mod dependencies;
+pub mod draft;
+pub mod entry_limits;
+pub mod error;
+pub mod host_names;
+pub mod leases;
+pub mod listening;
 mod local_volumes;
 mod one_off;
+pub mod owners;
 mod placement;
 mod planner;
-pub(crate) mod readiness;
+pub mod platforms;
+pub mod previous_version;
+pub mod readiness;
 mod reaper;
 pub mod rebalance;
 mod reconcile;
 mod restart;
 mod room;
+mod rules;
 mod schedule;
 mod scope;
 mod service_plan;
-pub(crate) mod single_runs;
+pub mod single_runs;
 mod standbys;
 mod unhealthy;
 mod update_config;
 mod update_progress;
 mod updater;
 mod usage;
-pub(crate) mod verdict;
+pub mod verdict;
+pub mod volumes;
+pub mod wakeup;
 
 use std::sync::Arc;
 
@@ -49,13 +61,14 @@ use skep_model::task::Slot;
 use skep_model::{Availability, NodeId, NodeState, Task, TaskId, TaskState, Timestamp};
 use skep_tables::{Tables, Transaction};
 
-use crate::managed_volumes::holds::Holds;
-use crate::plan::wakeup::NextWakeup;
+use crate::volumes::holds::Holds;
+use crate::wakeup::NextWakeup;
 
 pub use planner::Planner;
-pub(crate) use reaper::CRASHES_MAX;
-pub(crate) use update_config::overlaps_on_reboot;
-pub(crate) use updater::{resume_rollback, roll_back, start_update};
+pub use reaper::CRASHES_MAX;
+pub use rules::Rules;
+pub use update_config::overlaps_on_reboot;
+pub use updater::{resume_rollback, roll_back, start_update};
 
 /// The number of tasks that are kept for each slot while the store has no cluster object.
 const DEFAULT_HISTORY_LIMIT: i64 = 5;
@@ -121,6 +134,7 @@ pub(crate) struct ClusterSnapshot<'a> {
     /// The number of tasks to keep for each slot. A negative number means no limit.
     pub(crate) history_limit: i64,
     pub(crate) now: Timestamp,
+    rules: Rules,
 }
 
 impl<'a> ClusterSnapshot<'a> {
@@ -128,7 +142,7 @@ impl<'a> ClusterSnapshot<'a> {
         let history_limit = tables
             .cluster()
             .map_or(DEFAULT_HISTORY_LIMIT, |cluster| cluster.spec.orchestration.task_history_retention_limit);
-        Self { tables, holds: Holds::new(tables), history_limit, now }
+        Self { tables, holds: Holds::new(tables), history_limit, now, rules: Rules::NONE }
     }
 
     /// Returns whether the node's tasks must be replaced: the node is lost, drained or removed.
@@ -153,8 +167,8 @@ impl<'a> ClusterSnapshot<'a> {
 /// Compares all services with their tasks and returns the necessary changes.
 #[cfg(test)]
 pub(crate) fn plan(tables: &Tables, now: Timestamp, ids: TaskIdGenerator<'_>) -> Plan {
-    Planner::default().plan(tables, now, ids)
+    Planner::new(Rules::NONE).plan(tables, now, ids)
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+pub mod tests;

@@ -10,11 +10,11 @@ use skep_model::{Service, ServiceSpec, Task, TaskState, Timestamp};
 use skep_tables::Tables;
 
 /// How long a program gets to open a port that it may not need. After that, its ports count as its usual ones.
-pub(crate) const START_TIME: Duration = Duration::from_secs(120);
+pub const START_TIME: Duration = Duration::from_secs(120);
 
 /// The difference between new tasks and the tasks before them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Novelty {
+pub enum Novelty {
     /// They have another spec. They must serve its routes and published ports, and may have dropped other ports.
     Spec,
     /// The same program runs on another copy of its data. It should work as before, but need not work better.
@@ -25,13 +25,13 @@ pub(crate) enum Novelty {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClosedPort {
     /// `None` if any port will do.
-    pub(crate) port: Option<u16>,
-    pub(crate) need: PortNeed,
+    pub port: Option<u16>,
+    pub need: PortNeed,
 }
 
 /// The weight of a [`ClosedPort`], the lowest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum PortNeed {
+pub enum PortNeed {
     /// The program may never open the port. It is only awaited until this time.
     Possible(Timestamp),
     /// The port is awaited for as long as the command allows, but its absence is no failure.
@@ -50,7 +50,7 @@ impl std::fmt::Display for ClosedPort {
 }
 
 /// Returns the port that a running task has yet to open, if any. `previous` is the spec before `spec`.
-pub(crate) fn closed_port(
+pub fn closed_port(
     spec: &ServiceSpec,
     previous: Option<&ServiceSpec>,
     task: &Task,
@@ -89,7 +89,7 @@ pub(crate) fn closed_port(
 }
 
 /// Returns a route's port if the running task does not listen on it.
-pub(crate) fn closed_route_port(task: &Task) -> Option<u16> {
+pub fn closed_route_port(task: &Task) -> Option<u16> {
     task.status.start_sign?;
     route_ports(task).find(|&port| is_closed(task, port))
 }
@@ -147,13 +147,14 @@ fn is_closed(task: &Task, port: u16) -> bool {
 }
 
 /// The ports that the next tasks of a service are likely to open.
-pub(crate) struct UsualPorts {
+#[derive(Debug)]
+pub struct UsualPorts {
     by_slot: BTreeMap<Slot, Vec<u16>>,
     original: Option<Vec<u16>>,
 }
 
 impl UsualPorts {
-    pub(crate) fn of(tables: &Tables, service: &Service, now: Timestamp) -> Self {
+    pub fn of(tables: &Tables, service: &Service, now: Timestamp) -> Self {
         let mut tasks: Vec<_> = tables.tasks_of_service(service.id).collect();
         tasks.sort_by_key(|task| (task.status.state == TaskState::Running, task.meta.created_at));
         let by_slot = tasks.into_iter().filter_map(|task| Some((task.slot, known_ports(task, now)?.clone()))).collect();
@@ -161,7 +162,7 @@ impl UsualPorts {
     }
 
     /// Returns the ports of the last task in a slot, or else in another one. Returns `None` if they are unknown.
-    pub(crate) fn of_slot(&self, slot: Slot) -> Option<Vec<u16>> {
+    pub fn of_slot(&self, slot: Slot) -> Option<Vec<u16>> {
         self.by_slot.get(&slot).or_else(|| self.by_slot.values().next()).or(self.original.as_ref()).cloned()
     }
 }

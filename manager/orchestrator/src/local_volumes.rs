@@ -13,10 +13,10 @@ use skep_model::managed_volume::VolumeUser;
 use skep_model::{Availability, Node, NodeId, NodeState, ServiceMode, ServiceSpec, Task, Timestamp};
 
 use super::{ClusterSnapshot, NextWakeup};
-use crate::managed_volumes::Catalog;
-use crate::managed_volumes::choice::{self, CopyChoice, outage_hint};
-use crate::managed_volumes::mounts::{named_mounts, names};
-use crate::managed_volumes::neighbours::Neighbours;
+use crate::volumes::Catalog;
+use crate::volumes::choice::{self, CopyChoice, outage_hint};
+use crate::volumes::mounts::{named_mounts, names};
+use crate::volumes::neighbours::Neighbours;
 
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(60 * 60);

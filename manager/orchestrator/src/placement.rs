@@ -18,9 +18,9 @@ use super::colocation::{Colocation, RequiredNodes};
 use super::local_volumes::{LostVolume, VolumeAffinity};
 use super::service_plan::has_failed_move;
 use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskChange, addressing, dependencies, one_off};
-use crate::managed_volumes::mounts::uses_local_volumes;
-use crate::managed_volumes::{Catalog, bind_mounts};
-use crate::services::allocator::AddressAllocator;
+use crate::allocator::AddressAllocator;
+use crate::volumes::mounts::uses_local_volumes;
+use crate::volumes::{Catalog, bind_mounts};
 
 /// Number of task failures after which the scheduler avoids a node for a service. Only failures of
 /// that service on that node within [`FAILING_WINDOW`] count.

@@ -3,11 +3,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use skep_model::problem::{Problem, ProblemKey, ProblemKind, ProblemSubject};
-use skep_model::remedy::Remedy;
 use skep_model::volume_operation::Phase;
 use skep_model::{Object, ObjectKey, Service, TaskId, TaskState, Timestamp};
-use skep_tables::{Action, Key, Tables, Transaction};
+use skep_tables::{Action, Tables, Transaction};
 
 use super::room::Room;
 use super::scope::{Event, Scope, Timer, awaited_events, takes_something};
@@ -15,15 +13,16 @@ use super::service_plan::ServicePlan;
 use super::usage::NodeUsage;
 use super::{
     ClusterSnapshot, NextWakeup, Plan, StoreOperation, TaskChange, TaskIdGenerator, addressing, csi_volumes, placement,
-    reconcile, verdict,
+    reconcile,
 };
-use crate::managed_volumes::{self, Catalog};
-use crate::plan::alert_events;
-use crate::services::allocator;
+use crate::allocator;
+use crate::rules::Rules;
+use crate::volumes::Catalog;
 
 /// The orchestrator's memory between two plans. It is only a cache: all of it can be computed from the store.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Planner {
+    rules: Rules,
     /// The state and the time of the last plan.
     tables: Tables,
     now: Timestamp,
@@ -44,22 +43,42 @@ struct PlannedService {
 }
 
 impl Planner {
+    /// Returns a planner whose first plan has all services.
+    #[must_use]
+    pub fn new(rules: Rules) -> Self {
+        Self {
+            rules,
+            tables: Tables::default(),
+            now: Timestamp::default(),
+            scope: Scope::default(),
+            usage: NodeUsage::default(),
+        }
+    }
+
+    /// Returns whether the plan that has begun may concern an operation on volumes, because of a change or of the time
+    /// given to [`watch_volumes`](Self::watch_volumes).
+    #[must_use]
+    pub fn concerns_volumes(&self) -> bool {
+        self.scope.events.contains(&Event::Volumes)
+    }
+
+    /// Asks for a plan at `time`, for the operations on volumes.
+    pub fn watch_volumes(&mut self, time: Option<Timestamp>) {
+        self.scope.set_timer(Timer::Volumes, time);
+    }
+
     /// Returns the changes that the cluster needs. It does no harm if the store has rejected the previous plan.
     pub fn plan(&mut self, tables: &Tables, now: Timestamp, ids: TaskIdGenerator<'_>) -> Plan {
-        self.catch_up(tables, now);
+        self.begin(tables, now);
+        self.finish(ids)
+    }
 
-        // A step of an operation on volumes changes where tasks may run, so it is written first, by itself.
-        if self.scope.events.contains(&Event::Volumes) {
-            let mut wakeup = NextWakeup::default();
-            let transaction = managed_volumes::plan(tables, now, &mut wakeup, verdict::of_operation);
-            if !transaction.is_empty() {
-                return Plan { transaction, next_run: Some(now) };
-            }
-            self.scope.set_timer(Timer::Volumes, wakeup.time());
-        }
+    /// Returns the plan for the state and the time that [`begin`](Self::begin) has got.
+    pub fn finish(&mut self, ids: TaskIdGenerator<'_>) -> Plan {
+        let (tables, now) = (&self.tables.clone(), self.now);
 
         // Decide which tasks each service needs.
-        let cluster = ClusterSnapshot::new(tables, now);
+        let cluster = ClusterSnapshot { rules: self.rules, ..ClusterSnapshot::new(tables, now) };
         let mut transaction = Transaction::new(now);
         let mut room = Room::new(&cluster);
         let mut planned = Vec::new();
@@ -73,7 +92,7 @@ impl Planner {
             if !Arc::ptr_eq(service, &plan.service) && plan.service.spec != service.spec {
                 return rollback_plan(&cluster, service, plan.service);
             }
-            let is_written = write_service(tables, &mut transaction, service, &plan);
+            let is_written = write_service(&cluster, &mut transaction, service, &plan);
             let tasks = changes.len()..changes.len() + plan.changes.len();
             let is_unsettled = room.take_usage() || is_written;
             planned.push(PlannedService { service: plan.service, tasks, wakeup, is_unsettled });
@@ -101,11 +120,18 @@ impl Planner {
     ///
     /// Panics if the two plans differ, which means that the planner has skipped a service that needed a change.
     pub fn plan_and_verify(&mut self, tables: &Tables, now: Timestamp, ids: TaskIdGenerator<'_>) -> Plan {
+        self.begin(tables, now);
+        self.finish_and_verify(ids)
+    }
+
+    /// Like [`finish`](Self::finish), with the check of [`plan_and_verify`](Self::plan_and_verify).
+    pub fn finish_and_verify(&mut self, ids: TaskIdGenerator<'_>) -> Plan {
+        let (tables, now) = (&self.tables.clone(), self.now);
         // Both plans must give their new tasks the same IDs.
         let mut used_ids = Vec::new();
-        let plan = self.plan(tables, now, &mut || *used_ids.push_mut(ids()));
+        let plan = self.finish(&mut || *used_ids.push_mut(ids()));
         let mut used_ids = used_ids.into_iter();
-        let complete = Self::default().plan(tables, now, &mut || used_ids.next().unwrap_or(TaskId::from_u128(0)));
+        let complete = Self::new(self.rules).plan(tables, now, &mut || used_ids.next().unwrap_or(TaskId::from_u128(0)));
 
         let [own, reference] = [&plan, &complete].map(|plan| {
             Vec::from_iter(plan.transaction.actions.iter().filter(|action| !only_recounts_nodes(tables, action)))
@@ -114,21 +140,20 @@ impl Planner {
         plan
     }
 
-    /// Returns the number of services in the next plan.
-    #[cfg(test)]
-    pub(crate) fn count_affected(&mut self, tables: &Tables, now: Timestamp) -> usize {
-        self.catch_up(tables, now);
+    /// Returns the number of services in the plan that has begun.
+    #[must_use]
+    pub fn count_affected(&self) -> usize {
         self.scope.services.len()
     }
 
-    /// Adds everything that has happened since the last plan to the scope.
-    fn catch_up(&mut self, tables: &Tables, now: Timestamp) {
+    /// Adds everything that has happened since the last plan to the scope. The caller need not finish the plan.
+    pub fn begin(&mut self, tables: &Tables, now: Timestamp) {
         // Start over if the cluster's version or its orchestration settings have changed, because they affect every
         // service. Do the same if the clock was set back, because all timers are then wrong.
         let [old_settings, new_settings] = [&self.tables, tables]
             .map(|tables| tables.cluster().map(|cluster| (cluster.version, &cluster.spec.orchestration)));
         if old_settings != new_settings || now < self.now {
-            *self = Self::default();
+            *self = Self::new(self.rules);
         }
 
         // The backups of the cluster's state begin when the first service appears.
@@ -275,50 +300,25 @@ fn rollback_plan(cluster: &ClusterSnapshot<'_>, before: &Service, mut after: Arc
             }
         }
     }
-    announce_rollback(cluster.tables, &mut transaction, before, &after);
+    (cluster.rules.on_rollback)(cluster.tables, &mut transaction, before, &after);
     transaction.update(Object::Service(after));
     Plan { transaction, next_run: Some(cluster.now) }
 }
 
-/// Queues an alert about the rollback of an update. Does nothing if the update belongs to a release, because the
-/// release then fails and has its own alert.
-fn announce_rollback(tables: &Tables, tx: &mut Transaction, before: &Service, after: &Service) {
-    let name = &after.spec.name;
-    let mut rollouts = tables.applications.find(Key::Changing).filter_map(|application| application.rollout.as_ref());
-    if rollouts.any(|rollout| rollout.services.contains(name)) {
-        return;
-    }
-    let tasks = tables.tasks_of_service(after.id).filter(|task| task.spec == before.spec.task_template);
-    let failed = tasks.filter(|task| !task.status.error.is_empty()).max_by_key(|task| task.meta.updated_at);
-    let mut event = describe_rollback(after, before.meta.version);
-    if let Some(task) = failed {
-        event.cause = format!("{}: {}", task.slot_name(), task.status.error);
-    }
-    alert_events::queue(tables, tx, &event);
-}
-
-/// Describes the automatic rollback of a single service. `version` makes the problem's key unique.
-fn describe_rollback(service: &Service, version: u64) -> Problem {
-    let name = &service.spec.name;
-    Problem {
-        key: ProblemKey::new(ProblemSubject::Service(service.id), ProblemKind::Rollback(version)),
-        title: format!("the update of service {name} has failed, and was rolled back"),
-        cause: "its new tasks did not work".to_owned(),
-        remedy: Remedy::run("Read the log", format!("skep logs {name}")),
-        services: vec![name.clone()],
-        ..Problem::default()
-    }
-}
-
 /// Writes a service if it has changed, and deletes a removed one once it has no tasks. Returns whether it
 /// has done either.
-fn write_service(tables: &Tables, transaction: &mut Transaction, before: &Arc<Service>, plan: &ServicePlan) -> bool {
+fn write_service(
+    cluster: &ClusterSnapshot<'_>,
+    transaction: &mut Transaction,
+    before: &Arc<Service>,
+    plan: &ServicePlan,
+) -> bool {
     let after = &plan.service;
     if after.removed && plan.changes.is_empty() {
         transaction.delete(ObjectKey::Service(after.id), after.meta.version);
     } else if !Arc::ptr_eq(before, after) {
         transaction.update(Object::Service(after.clone()));
-        crate::operations::end_update(tables, transaction, before, after);
+        (cluster.rules.on_change)(cluster.tables, transaction, before, after);
     } else {
         return false;
     }

@@ -12,6 +12,6 @@ pub fn can_run(task: &TaskSpec, node: &Node) -> bool {
 
 /// Returns whether a task should avoid a node, because only other nodes can run its image. If none can, the task is
 /// planned as usual: it then waits, and the scheduler says why.
-pub(crate) fn avoids(tables: &Tables, task: &TaskSpec, node: &Node) -> bool {
+pub fn avoids(tables: &Tables, task: &TaskSpec, node: &Node) -> bool {
     !can_run(task, node) && tables.nodes.iter().any(|other| can_run(task, other))
 }

@@ -13,7 +13,7 @@ use skep_tables::Tables;
 use super::restart::may_restart;
 use super::service_plan::ServicePlan;
 use super::{ClusterSnapshot, NextWakeup};
-use crate::services::listening::{self, ClosedPort, Novelty};
+use crate::listening::{self, ClosedPort, Novelty};
 
 /// Number of failed tasks after which a service without a running task counts as failed. This takes
 /// about 20 s if tasks fail immediately.
@@ -22,7 +22,7 @@ const FAILURES_MAX: usize = 4;
 /// or a published TCP port. Such tasks have already shown that they work.
 const CHECKED_MONITOR_PERIOD: Duration = Duration::from_secs(1);
 /// Describes a task for which [`waits_for_old_task`] is true.
-pub(crate) const WAITING_FOR_OLD_TASK: &str = "waiting until the old task has finished its requests and stopped";
+pub const WAITING_FOR_OLD_TASK: &str = "waiting until the old task has finished its requests and stopped";
 
 /// The state of a service as a whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,9 +61,9 @@ pub struct ServiceProgress {
     /// The end of the monitoring period of the newest task. `None` if it is over.
     pub stable_at: Option<Timestamp>,
     /// The time at which a slot last got its first running or completed task of the current spec.
-    pub(crate) last_progress: Timestamp,
+    pub last_progress: Timestamp,
     /// Whether a task has failed, and the restart policy allows no other.
-    pub(crate) has_given_up: bool,
+    pub has_given_up: bool,
     /// The most important port that a running task has yet to open, with that task.
     pub closed_port: Option<(ClosedPort, Arc<Task>)>,
 }
@@ -87,7 +87,7 @@ struct SlotCounts {
 }
 
 /// Returns the progress of a service. Failures count if they were stored after the log index `since`.
-pub(crate) fn assess(tables: &Tables, service: &Arc<Service>, now: Timestamp, since: u64) -> ServiceProgress {
+pub fn assess(tables: &Tables, service: &Arc<Service>, now: Timestamp, since: u64) -> ServiceProgress {
     assess_slots(tables, service, None, Novelty::Spec, now, since)
 }
 
@@ -95,7 +95,7 @@ pub(crate) fn assess(tables: &Tables, service: &Arc<Service>, now: Timestamp, si
 ///
 /// Operations that move replicas pass `slots`. They only ask whether these replicas run again, so it then does not
 /// matter whether a task has the current spec, whether it is ready, or whether an update is running.
-pub(crate) fn assess_slots(
+pub fn assess_slots(
     tables: &Tables,
     service: &Arc<Service>,
     slots: Option<&BTreeSet<Slot>>,
@@ -267,7 +267,7 @@ fn awaits_readiness(service: &Service, ready: usize) -> bool {
 }
 
 /// Returns the reason why a running task is not ready, such as "db.2 is not ready: GET /primary on port 8008: …".
-pub(crate) fn not_ready_reason(task: &Task) -> String {
+pub fn not_ready_reason(task: &Task) -> String {
     match task.status.ready {
         Some(_) => format!("{} is {}", task.slot_name(), task.status.message),
         None => format!("{} has not answered its readiness check yet", task.slot_name()),
@@ -275,13 +275,13 @@ pub(crate) fn not_ready_reason(task: &Task) -> String {
 }
 
 /// Returns whether a task may not start, because another of the tasks in its slot is still stopping.
-pub(crate) fn waits_for_old_task(task: &Task, slot: &[&Task]) -> bool {
+pub fn waits_for_old_task(task: &Task, slot: &[&Task]) -> bool {
     let is_stopping = |other: &&Task| other.status.state == TaskState::Running && !other.desired_state.is_wanted();
     task.desired_state == TaskState::Ready && slot.iter().any(is_stopping)
 }
 
 /// Returns whether an update or a rollback of the service has stopped after failures.
-pub(crate) fn is_paused(service: &Service) -> bool {
+pub fn is_paused(service: &Service) -> bool {
     service.update_status.as_ref().is_some_and(|update| update.state.is_paused())
 }
 

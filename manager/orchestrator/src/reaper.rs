@@ -9,11 +9,11 @@ use skep_tables::Key;
 
 use super::service_plan::ServicePlan;
 use super::{ClusterSnapshot, StoreOperation, containers};
-use crate::managed_volumes::mounts::uses_local_volumes;
-use crate::services::leases::may_hold_lease;
+use crate::leases::may_hold_lease;
+use crate::volumes::mounts::uses_local_volumes;
 
 /// Number of crashes of one replica that fail a release during its monitoring window.
-pub(crate) const CRASHES_MAX: usize = 3;
+pub const CRASHES_MAX: usize = 3;
 
 /// Deletes the tasks of a service that are no longer needed.
 pub(super) fn reap(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>) {

@@ -20,9 +20,8 @@ use skep_tables::{Key, Tables, Transaction};
 use super::placement::group_of;
 use super::service_plan::{has_failed_move, is_dirty};
 use super::updater;
-use crate::managed_volumes::mounts::uses_local_volumes;
-use crate::outcome::Outcome;
-use crate::plan::entry_limits::ACTIONS_PER_ENTRY_MAX;
+use crate::entry_limits::ACTIONS_PER_ENTRY_MAX;
+use crate::volumes::mounts::uses_local_volumes;
 
 /// An automatic move that only evens out the load needs a clear difference: the new node must end up with at least a
 /// fifth fewer tasks than the old node keeps.
@@ -45,11 +44,11 @@ pub fn moves(tables: &Tables) -> Vec<Move> {
 }
 
 /// Starts the moves of `skep rebalance`.
-/// The outcome is `new`, the ID that stands for all of its updates, unless nothing moves.
-pub(crate) fn start(tables: &Tables, tx: &mut Transaction, new: u128) -> Outcome {
+/// Returns `new`, the ID that stands for all of its updates, unless nothing moves.
+pub fn start(tables: &Tables, tx: &mut Transaction, new: u128) -> Option<OperationId> {
     let parent = OperationId::from_u128(new);
     start_updates(tables, tx, moves(tables), Some(parent));
-    if tx.is_empty() { Outcome::Done } else { Outcome::Created(parent.to_string()) }
+    (!tx.is_empty()).then_some(parent)
 }
 
 /// Returns the time for which the nodes must be unchanged before automatic moves, if these are enabled.
@@ -71,12 +70,12 @@ pub fn plan_automatic(tables: &Tables, now: Timestamp) -> Transaction {
 }
 
 /// Returns the moves that restore the balance after reboots. Like automatic ones, they interrupt no service.
-pub(crate) fn harmless_moves(tables: &Tables) -> Vec<Move> {
+pub fn harmless_moves(tables: &Tables) -> Vec<Move> {
     choose(tables, true)
 }
 
 /// Returns the moves that empty a node. The other tasks cannot run elsewhere, or do not fit there.
-pub(crate) fn moves_off(tables: &Tables, node: &Node) -> Vec<Move> {
+pub fn moves_off(tables: &Tables, node: &Node) -> Vec<Move> {
     let mut view = current_view(tables);
     let mut closed = node.clone();
     closed.spec.availability = Availability::Pause;
@@ -97,7 +96,7 @@ pub(crate) fn moves_off(tables: &Tables, node: &Node) -> Vec<Move> {
 }
 
 /// Starts the moves of the services that no other update is changing.
-pub(crate) fn write_possible(tables: &Tables, tx: &mut Transaction, mut moves: Vec<Move>) {
+pub fn write_possible(tables: &Tables, tx: &mut Transaction, mut moves: Vec<Move>) {
     moves.retain(|planned| {
         let update = tables.services.get(planned.task.service_id).and_then(|service| service.update_status.as_ref());
         update.is_none_or(|status| !status.state.is_in_progress())
@@ -106,7 +105,7 @@ pub(crate) fn write_possible(tables: &Tables, tx: &mut Transaction, mut moves: V
 }
 
 /// Describes the failure of a service's move, if that move has begun after `since`.
-pub(crate) fn failed_move(tables: &Tables, service: &Service, since: Timestamp) -> Option<String> {
+pub fn failed_move(tables: &Tables, service: &Service, since: Timestamp) -> Option<String> {
     service.update_status.as_ref().filter(|status| has_failed_move(service) && status.started_at >= since)?;
     let failed = tables.tasks_of_service(service.id).filter(|task| task.status.state.is_terminal());
     let last = failed.filter(|task| !task.status.error.is_empty()).max_by_key(|task| task.meta.version);
@@ -122,7 +121,7 @@ fn can_leave(tables: &Tables, service: &Service, task: &Task) -> bool {
         && service.one_off.is_none()
         && !uses_local_volumes(task)
         && !spec.container.mounts.iter().any(|mount| mount.kind == MountKind::Cluster)
-        && crate::managed_volumes::bind_mounts::home(tables, service, task.slot).is_none()
+        && crate::volumes::bind_mounts::home(tables, service, task.slot).is_none()
         && spec.providers().next().is_none()
         && !tables.services.has(Key::Provider(service.spec.name.clone()))
         && !service.update_status.as_ref().is_some_and(|update| update.state.is_paused())
@@ -138,7 +137,7 @@ fn current_view(tables: &Tables) -> ClusterView {
     view
 }
 
-pub(crate) fn is_moving(service: &Service) -> bool {
+pub fn is_moving(service: &Service) -> bool {
     !service.moving.is_empty() && service.update_status.as_ref().is_some_and(|status| status.state.is_in_progress())
 }
 
@@ -151,7 +150,7 @@ pub fn describe<'a>(services: impl Iterator<Item = &'a Arc<Service>>) -> Option<
 }
 
 /// Starts the updates that make the moves.
-pub(crate) fn write(tables: &Tables, tx: &mut Transaction, moves: Vec<Move>) {
+pub fn write(tables: &Tables, tx: &mut Transaction, moves: Vec<Move>) {
     start_updates(tables, tx, moves, None);
 }
 

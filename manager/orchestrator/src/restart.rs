@@ -19,7 +19,7 @@ use skep_model::{Task, TaskState};
 
 use super::service_plan::ServicePlan;
 use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator, single_runs, update_config};
-use crate::managed_volumes::mounts::uses_local_volumes;
+use crate::volumes::mounts::uses_local_volumes;
 
 /// The restart delay of a service that has not set one.
 const DEFAULT_DELAY: Duration = Duration::from_secs(5);

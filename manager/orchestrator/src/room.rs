@@ -9,7 +9,7 @@ use skep_model::{NodeId, Service, ServiceId, Task, TaskState};
 use skep_scheduler::{ClusterView, Group, TaskRequirements, check_node};
 
 use super::ClusterSnapshot;
-use crate::managed_volumes::mounts::uses_local_volumes;
+use crate::volumes::mounts::uses_local_volumes;
 
 /// A forecast of the free CPU, memory and host ports of each node after its stopping tasks have
 /// ended. Every planned task is subtracted, so two tasks are never promised the same resources.

@@ -16,8 +16,8 @@ use skep_model::{
 use skep_tables::{Change, Key, Tables};
 
 use super::{StoreOperation, TaskChange};
-use crate::managed_volumes;
-use crate::services::allocator::AddressAllocator;
+use crate::allocator::AddressAllocator;
+use crate::volumes;
 
 /// A change of other objects that may affect a service.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -234,7 +234,7 @@ impl Scope {
         // are in every plan.
         let users = self.waiting.get(&Event::Volumes);
         let has_user = users.is_some_and(|users| self.services.iter().any(|id| users.contains(id)));
-        if has_user || managed_volumes::unfinished(tables).next().is_some() {
+        if has_user || volumes::unfinished(tables).next().is_some() {
             self.events.insert(Event::Volumes);
             self.services.extend(users.into_iter().flatten());
         }

@@ -13,11 +13,11 @@ use skep_model::task::{Slot, TaskStatus};
 use skep_model::{Availability, Node, NodeId, Service, ServiceMode, ServiceSpec, Task, TaskState};
 
 use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskChange, TaskIdGenerator, local_volumes, single_runs};
-use crate::managed_volumes::mounts;
-use crate::queries::releases::follows_compose;
-use crate::services::host_names;
-use crate::services::leases::may_hold_lease;
-use crate::services::listening::UsualPorts;
+use crate::host_names;
+use crate::leases::may_hold_lease;
+use crate::listening::UsualPorts;
+use crate::owners::follows_compose;
+use crate::volumes::mounts;
 
 /// A service and its tasks, with the changes planned so far.
 pub(crate) struct ServicePlan {
@@ -291,7 +291,7 @@ impl ServicePlan {
     fn eligible_node_slots<'a>(&self, cluster: &'a ClusterSnapshot<'_>) -> impl Iterator<Item = Slot> + use<'a> {
         let constraints = self.constraints();
         let task = self.service.spec.task_template.clone();
-        let files_node = crate::managed_volumes::bind_mounts::files_node(cluster.tables, &task);
+        let files_node = crate::volumes::bind_mounts::files_node(cluster.tables, &task);
         let mut live = self.live_slots();
         // A run that must not be repeated keeps its slot while its node is away.
         let ended = self.changes.iter().map(|change| &change.task).filter(|task| {
@@ -303,7 +303,7 @@ impl ServicePlan {
             let takes_tasks = !cluster.is_lost(node.id) && node.spec.availability == Availability::Active;
             (takes_tasks || live.contains(&Slot::Node(node.id)))
                 && files_node.is_none_or(|id| id == node.id)
-                && !crate::queries::platforms::avoids(cluster.tables, &task, node)
+                && !crate::platforms::avoids(cluster.tables, &task, node)
                 && constraints.iter().all(|constraint| constraint.is_satisfied_by(node))
         };
         cluster.tables.nodes.iter().filter(move |node| fits(node)).map(|node| Slot::Node(node.id))
@@ -330,7 +330,7 @@ impl ServicePlan {
             return None;
         }
 
-        let catalog = crate::managed_volumes::Catalog::new(cluster.tables);
+        let catalog = crate::volumes::Catalog::new(cluster.tables);
         let users = catalog.iter().flat_map(|volume| &volume.copies).flat_map(|copy| &copy.users);
         let with_data: BTreeSet<Slot> = users.filter(|user| user.service == spec.name).map(|user| user.slot).collect();
         if with_data.is_empty() {
@@ -436,7 +436,7 @@ impl ServicePlan {
             is_confined: cluster.tables.is_confined(self.service.owner) || spec.author == Author::Deployer,
             blocks_metadata: cluster.tables.blocks_metadata(self.service.owner),
             awaited_ports: Vec::new(),
-            budget: crate::access::preview_limits::budget(cluster.tables, self.service.owner).map(Box::new),
+            budget: (cluster.rules.budget)(cluster.tables, self.service.owner).map(Box::new),
             registry_logins: Vec::new(),
             targets: spec.targets(),
             drain_timeout: None,
@@ -545,7 +545,7 @@ fn outage(cluster: &ClusterSnapshot<'_>, service: &Service, task: &Task) -> Opti
 
 /// Returns whether a node that takes new tasks satisfies the constraints of a service, and has its files.
 fn has_place(cluster: &ClusterSnapshot<'_>, service: &Service, constraints: &[Constraint]) -> bool {
-    let files_node = crate::managed_volumes::bind_mounts::files_node(cluster.tables, &service.spec.task_template);
+    let files_node = crate::volumes::bind_mounts::files_node(cluster.tables, &service.spec.task_template);
     cluster.tables.nodes.iter().any(|node| {
         node.accepts_tasks()
             && files_node.is_none_or(|id| id == node.id)

@@ -8,7 +8,7 @@ use skep_model::{Service, Task, TaskState, Timestamp};
 use skep_tables::Tables;
 
 /// Returns whether a task has ended without an order of the cluster.
-pub(crate) fn has_ended_unasked(task: &Task) -> bool {
+pub fn has_ended_unasked(task: &Task) -> bool {
     match task.status.state {
         TaskState::Complete | TaskState::Failed | TaskState::Rejected | TaskState::Orphaned => true,
         // The end of a lease stops a task.
@@ -17,7 +17,7 @@ pub(crate) fn has_ended_unasked(task: &Task) -> bool {
 }
 
 /// Returns whether a task must not be repeated, and may have started on a node that is now lost.
-pub(crate) fn is_lost(tables: &Tables, task: &Task, now: Timestamp) -> bool {
+pub fn is_lost(tables: &Tables, task: &Task, now: Timestamp) -> bool {
     let may_have_started = task.desired_state > TaskState::Ready && task.status.state >= TaskState::Assigned;
     if !task.spec.forbids_restart() || task.is_one_off || !task.is_runnable() || !may_have_started {
         return false;
@@ -28,12 +28,12 @@ pub(crate) fn is_lost(tables: &Tables, task: &Task, now: Timestamp) -> bool {
 }
 
 /// Returns whether a service has a lost task.
-pub(crate) fn is_any_lost(tables: &Tables, service: &Service, now: Timestamp) -> bool {
+pub fn is_any_lost(tables: &Tables, service: &Service, now: Timestamp) -> bool {
     tables.tasks_of_service(service.id).any(|task| is_lost(tables, task, now))
 }
 
 /// Returns the command that orders a new run.
-pub(crate) fn command_to_repeat(service: &Service) -> String {
+pub fn command_to_repeat(service: &Service) -> String {
     let name = &service.spec.name;
     match service.spec.schedule {
         Some(_) => format!("skep service trigger {name}"),
@@ -51,7 +51,7 @@ pub(super) fn reason_to_keep(tables: &Tables, service: &Service, task: &Task, no
 }
 
 /// Ends the runs of a scheduled job that only wait for lost tasks, so that the next run can begin.
-pub(crate) fn give_up_lost_runs(tables: &Tables, service: &mut Service, now: Timestamp) {
+pub fn give_up_lost_runs(tables: &Tables, service: &mut Service, now: Timestamp) {
     for run in service.schedule_status.runs.iter_mut().filter(|run| run.state == RunState::Active) {
         let tasks = tables.tasks_of_service(service.id).filter(|task| task.job_iteration == Some(run.number));
         let mut live = tasks.filter(|task| task.is_runnable()).peekable();

@@ -7,12 +7,6 @@
 //! - A *version* of the service is a number that replaces all tasks when it changes, like a new image.
 
 mod generic_resources;
-mod incremental_plans;
-mod random_updates;
-mod rebalancing;
-mod service_commands;
-mod single_runs;
-mod site;
 mod standbys;
 mod updates_without_room;
 mod world;
@@ -30,21 +24,16 @@ use skep_model::units::Nanos;
 use skep_model::{Availability, NodeId, NodeState, ServiceId, ServiceMode, ServiceSpec, Task, TaskId, TaskState};
 use skep_tables::Action;
 
-use super::{Plan, plan};
+use super::{Plan, Planner, Rules, plan};
 
-pub(crate) use site::{HOST, Site};
-pub(crate) use world::World;
+pub(crate) use world::{World, replicated, with_update};
 
-/// Returns the seeds of a randomized test. `SKEP_TEST_RUNS` overrides their number, and
-/// `SKEP_TEST_SEED` sets the first one.
-pub(crate) fn seeds(count: u64) -> std::ops::Range<u64> {
-    let variable = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
-    let first = variable("SKEP_TEST_SEED", 0);
-    first..first + variable("SKEP_TEST_RUNS", count)
+fn new_planner() -> Planner {
+    Planner::new(Rules::NONE)
 }
 
-pub(crate) fn replicated(replicas: u64) -> ServiceSpec {
-    ServiceSpec { name: "web".into(), mode: ServiceMode::Replicated { replicas }, ..ServiceSpec::default() }
+fn check_transaction(_: &skep_tables::Tables, _: &skep_tables::Transaction) -> Result<(), String> {
+    Ok(())
 }
 
 fn global() -> ServiceSpec {
@@ -65,13 +54,6 @@ const BROKEN: u64 = 7;
 
 fn fail_if_broken(task: &Task) -> TaskState {
     if task.spec.force_update == BROKEN { TaskState::Failed } else { TaskState::Running }
-}
-
-/// Returns a replicated service with an image, and with this configuration for its updates.
-pub(super) fn with_update(replicas: u64, config: UpdateConfig) -> ServiceSpec {
-    let mut spec = ServiceSpec { update_config: Some(config), ..replicated(replicas) };
-    Arc::make_mut(&mut spec.task_template).container.image = "web".into();
-    spec
 }
 
 #[test]

@@ -7,7 +7,7 @@ use skep_model::{Owner, Service, Task, TaskState};
 
 use super::service_plan::is_dirty;
 use super::{ClusterSnapshot, colocation, containers};
-use crate::queries::releases::follows_compose;
+use crate::owners::follows_compose;
 
 /// Returns the service's update configuration, or its rollback configuration if `rolling_back`. The order may differ
 /// from the configured one.
@@ -70,7 +70,7 @@ fn is_leaving_rebooting_node(cluster: &ClusterSnapshot<'_>, service: &Service) -
 }
 
 /// Returns whether a reboot starts the replacement of a task before it stops the task.
-pub(crate) fn overlaps_on_reboot(service: &Service) -> bool {
+pub fn overlaps_on_reboot(service: &Service) -> bool {
     let spec = &service.spec;
     if spec.task_template.exclusive || spec.gives_address_to_task() {
         return false;

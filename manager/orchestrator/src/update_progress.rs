@@ -16,8 +16,8 @@ use skep_model::{Task, TaskState, Timestamp};
 use super::restart::may_restart;
 use super::service_plan::ServicePlan;
 use super::{ClusterSnapshot, NextWakeup};
-use crate::managed_volumes::mounts::uses_local_volumes;
-use crate::services::listening::{Novelty, PortNeed, START_TIME, closed_port};
+use crate::listening::{Novelty, PortNeed, START_TIME, closed_port};
+use crate::volumes::mounts::uses_local_volumes;
 
 /// The progress of an update.
 #[derive(Default)]

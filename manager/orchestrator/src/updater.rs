@@ -9,10 +9,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use sha2::{Digest as _, Sha256};
+use skep_model::OperationId;
 use skep_model::service::{FailureAction, UpdateBlocker, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus};
 use skep_model::task::Slot;
 use skep_model::{Service, ServiceSpec, Task, TaskState, Timestamp};
-use skep_tables::Transaction;
 
 use super::readiness::has_health_check;
 use super::restart::assign_global_task;
@@ -21,10 +22,8 @@ use super::service_plan::ServicePlan;
 use super::standbys::{self, ReadyCount};
 use super::update_progress::{Update, UpdateProgress, awaits_preparation, waits_for_node};
 use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator, update_config};
-use crate::access::confinement;
-use crate::outcome::ControlError;
-use crate::services::listening::closed_route_port;
-use crate::services::previous_version;
+use crate::listening::closed_route_port;
+use crate::previous_version;
 
 /// Continues the update of a service: replaces as many tasks as its configuration currently allows.
 pub(super) fn advance(
@@ -145,13 +144,13 @@ fn is_outdated(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, change: &TaskC
 }
 
 /// Sets the service's update status to UPDATING.
-pub(crate) fn start_update(service: &mut Service, now: Timestamp) {
+pub fn start_update(service: &mut Service, now: Timestamp) {
     start(service, now, UpdateState::Updating, "update in progress");
 }
 
 /// Sets the status of a paused rollback to ROLLBACK_STARTED again.
-pub(crate) fn resume_rollback(service: &mut Service, now: Timestamp) {
-    let operation = Some(crate::operations::update_id(service, now));
+pub fn resume_rollback(service: &mut Service, now: Timestamp) {
+    let operation = Some(operation_id(service, now));
     service.update_status = service.update_status.take().map(|paused| UpdateStatus {
         operation,
         state: UpdateState::RollbackStarted,
@@ -165,7 +164,7 @@ pub(crate) fn resume_rollback(service: &mut Service, now: Timestamp) {
 pub(super) fn start(service: &mut Service, now: Timestamp, state: UpdateState, message: &str) {
     service.moving.clear();
     service.update_status = Some(UpdateStatus {
-        operation: Some(crate::operations::update_id(service, now)),
+        operation: Some(operation_id(service, now)),
         parent: None,
         state,
         started_at: now,
@@ -174,6 +173,12 @@ pub(super) fn start(service: &mut Service, now: Timestamp, state: UpdateState, m
         blocker: None,
         is_automatic_rollback: false,
     });
+}
+
+/// Returns the ID for an update that begins now.
+fn operation_id(service: &Service, now: Timestamp) -> OperationId {
+    let digest = Sha256::digest(format!("update {} {} {now}", service.id, service.meta.version));
+    OperationId::from_u128(u128::from_be_bytes(*digest.first_chunk().expect("a digest has 32 bytes")))
 }
 
 fn too_many_failures(progress: &UpdateProgress, config: &UpdateConfig) -> bool {
@@ -200,7 +205,7 @@ fn handle_failure(
         (FailureAction::Continue, ..) => return false,
         (_, true, _) => set_status(plan, cluster, UpdateState::RollbackPaused, &format!("rollback paused: {reason}")),
         (FailureAction::Rollback, false, Some(restored)) => {
-            match check_automatic_rollback(cluster, &plan.service, &restored) {
+            match (cluster.rules.check_rollback)(cluster.tables, &plan.service, &restored, cluster.now) {
                 Ok(()) => {
                     let service = Arc::make_mut(&mut plan.service);
                     let message = format!("update rolled back: {reason}");
@@ -220,20 +225,8 @@ fn handle_failure(
     true
 }
 
-/// Fails if the store would refuse the plan in which a service returns to its previous spec.
-fn check_automatic_rollback(
-    cluster: &ClusterSnapshot<'_>,
-    service: &Service,
-    previous: &ServiceSpec,
-) -> Result<(), ControlError> {
-    previous_version::check(cluster.tables, service, previous)?;
-    let mut transaction = Transaction::new(cluster.now);
-    transaction.update(Service { spec: previous.clone(), ..service.clone() });
-    confinement::check(cluster.tables, &transaction).map_err(ControlError::forbidden)
-}
-
 /// Gives a service the spec `restored`, and starts a rollback to it.
-pub(crate) fn roll_back(service: &mut Service, restored: ServiceSpec, now: Timestamp, message: &str) {
+pub fn roll_back(service: &mut Service, restored: ServiceSpec, now: Timestamp, message: &str) {
     service.previous_spec = Some(std::mem::replace(&mut service.spec, restored));
     start(service, now, UpdateState::RollbackStarted, message);
 }

@@ -13,10 +13,11 @@ use skep_tables::Tables;
 
 use super::NextWakeup;
 use super::readiness::{self, Readiness, ServiceProgress};
-use crate::services::listening::{Novelty, PortNeed};
+use crate::listening::{Novelty, PortNeed};
 
 /// The state of a group of services.
-pub(crate) enum Verdict {
+#[derive(Debug)]
+pub enum Verdict {
     /// A service does not work yet, but still has time.
     Starting,
     /// All services answer, but a task is so new that it may still crash.
@@ -29,16 +30,17 @@ pub(crate) enum Verdict {
 }
 
 /// A service that does not work.
-pub(crate) struct Fault {
-    pub(crate) service: Arc<Service>,
+#[derive(Debug)]
+pub struct Fault {
+    pub service: Arc<Service>,
     /// The error, or what the service waits for.
-    pub(crate) detail: String,
+    pub detail: String,
     /// The task whose log may explain the fault.
-    pub(crate) task: Option<Arc<Task>>,
+    pub task: Option<Arc<Task>>,
 }
 
 /// Decides whether services work. If several do not, names the first one. `is_overdue` says that the time limit has passed.
-pub(crate) fn verdict(
+pub fn verdict(
     tables: &Tables,
     services: &[(Arc<Service>, ServiceProgress)],
     is_overdue: bool,
@@ -81,7 +83,7 @@ pub(crate) fn verdict(
 }
 
 /// Decides whether replicas work as they did before they were replaced. Failures count after the log index `since`.
-pub(crate) fn of_replicas(
+pub fn of_replicas(
     tables: &Tables,
     replicas: impl Iterator<Item = (ServiceId, Slot)>,
     since: u64,
@@ -110,7 +112,7 @@ pub(crate) fn of_replicas(
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Decides whether the replicas of a move or a restore work on their new copies. Returns `None` until that is known.
-pub(super) fn of_operation(
+pub fn of_operation(
     tables: &Tables,
     operation: &VolumeOperation,
     now: Timestamp,

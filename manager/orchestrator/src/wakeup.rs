@@ -13,12 +13,12 @@ impl NextWakeup {
         self.0
     }
 
-    pub(crate) fn request(&mut self, time: Timestamp) {
+    pub fn request(&mut self, time: Timestamp) {
         self.0 = Some(self.0.map_or(time, |earliest| earliest.min(time)));
     }
 
     /// Returns whether `duration` has passed since `start`. If not, requests a wakeup for its end.
-    pub(crate) fn has_passed(&mut self, start: Timestamp, duration: Duration, now: Timestamp) -> bool {
+    pub fn has_passed(&mut self, start: Timestamp, duration: Duration, now: Timestamp) -> bool {
         now.end_of_wait(start, duration).inspect(|&end| self.request(end)).is_none()
     }
 }

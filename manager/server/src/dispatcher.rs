@@ -38,13 +38,13 @@ use sessions::{Claim, Session, Sessions};
 use skep_loops::Loop;
 use skep_manager_core::nodes::trust;
 use skep_manager_core::routes::floating_ip::{self, Contact};
-use skep_manager_core::services::leases;
 use skep_model::cluster::OrchestrationConfig;
 use skep_model::node::NodeStatus;
 use skep_model::node_key::{NodeHost, NodeKey, RefusalReason, RefusedHost};
 use skep_model::{
     ClusterVersion, Node, NodeDescription, NodeId, NodeRole, NodeState, Task, Timestamp, encoding, with_causes,
 };
+use skep_orchestrator::leases;
 use skep_pki::{IssuerInfo, PeerIdentity};
 use skep_raft_store::{Key, ProposeError, Store, Tables, Transaction, UpdateError};
 use skep_rpc::grpc::{

@@ -15,9 +15,10 @@ use skep_manager_core::nodes::{cluster_version, drain, managers, node_removal, r
 use skep_manager_core::outcome::ControlError;
 use skep_manager_core::plan::entry_limits::{ACTIONS_PER_ENTRY_MAX, ENTRY_LEN_MAX};
 use skep_manager_core::plan::wakeup::NextWakeup;
-use skep_manager_core::services::leases::LeaseTimers;
-use skep_manager_core::services::orchestrator::{Planner, rebalance};
+use skep_manager_core::services::Planner;
 use skep_model::{TaskId, encoding};
+use skep_orchestrator::leases::LeaseTimers;
+use skep_orchestrator::rebalance;
 use skep_raft_store::{Key, Store, Transaction};
 use tokio::sync::Mutex;
 use tokio::time::Instant;

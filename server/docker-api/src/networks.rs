@@ -21,9 +21,9 @@ use skep_http::query::{Query, parse_flag};
 use skep_http::{ApiError, Caller, State};
 use skep_manager_core::control::Command;
 use skep_manager_core::outcome::ControlErrorKind;
-use skep_manager_core::services::allocator::address_usage;
 use skep_model::overlay::OverlayNetwork;
 use skep_model::{IpSubnet, Network, NetworkId, SubnetUsage};
+use skep_orchestrator::allocator::address_usage;
 use skep_raft_store::Tables;
 
 /// Timeout for removing a network that is still used by tasks that are shutting down.

@@ -13,12 +13,12 @@ use skep_manager_core::nodes::reboots;
 use skep_manager_core::problems::{self, TaskCounts, survival, task_counts};
 use skep_manager_core::routes;
 use skep_manager_core::services::autoscaling;
-use skep_manager_core::services::orchestrator::rebalance;
 use skep_model::application::ReleaseState;
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
 use skep_model::remedy::Remedy;
 use skep_model::suggestion::suggest;
 use skep_model::{Node, Service};
+use skep_orchestrator::rebalance;
 use skep_raft_store::{Key, Tables, compute};
 
 /// Number of lines of a failed task's log that a problem gets.

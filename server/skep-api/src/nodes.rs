@@ -9,9 +9,9 @@ use skep_http::{ApiError, Caller, State};
 use skep_manager_core::control::Command;
 use skep_manager_core::nodes::drain;
 use skep_manager_core::problems::survival;
-use skep_manager_core::services::orchestrator::rebalance;
 use skep_model::NodeId;
 use skep_model::node::DrainOptions;
+use skep_orchestrator::rebalance;
 
 /// Drains a node and lets the leader remove it. The node's `Evacuation` and `Removal` show the progress.
 pub(super) async fn start_removal(

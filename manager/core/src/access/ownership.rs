@@ -11,6 +11,8 @@ use skep_model::preview::Preview;
 use skep_model::{
     Application, ApplicationId, ManagedVolume, ManagedVolumeId, ObjectKey, Owner, ServiceSpec, Timestamp, User,
 };
+pub(crate) use skep_orchestrator::volumes::owners::foreign_volume_owner;
+use skep_orchestrator::volumes::owners::volume_records;
 use skep_tables::{Key, Tables, Transaction};
 
 use crate::outcome::{ControlError, ControlErrorKind};
@@ -85,16 +87,6 @@ pub(crate) fn check_no_collision(
         other.name
     );
     Err(ControlError::new(ControlErrorKind::Conflict, message))
-}
-
-/// Returns the records of a volume and of the volumes of its further replicas.
-fn volume_records<'a>(tables: &'a Tables, name: &'a str) -> impl Iterator<Item = &'a Arc<ManagedVolume>> {
-    tables.managed_volumes.iter().filter(move |volume| without_replica(&volume.name) == without_replica(name))
-}
-
-/// Returns the owner of a volume if it is not `owner`.
-pub(crate) fn foreign_volume_owner(tables: &Tables, name: &str, owner: Owner) -> Option<Owner> {
-    volume_records(tables, name).filter_map(|volume| volume.owner).find(|found| *found != owner)
 }
 
 /// Gives an owner to each volume of a service that has none. That happens before any task runs, so that two

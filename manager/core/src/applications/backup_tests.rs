@@ -37,7 +37,7 @@ use crate::plan::draft::Draft;
 use crate::plan::entry_limits::ENTRY_LEN_MAX;
 use crate::plan::wakeup::NextWakeup;
 use crate::queries::releases::services_of;
-use crate::services::orchestrator::verdict::{Fault, Verdict, verdict};
+use skep_orchestrator::verdict::{Fault, Verdict, verdict};
 
 /// The longest time for restoring the volumes.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);

@@ -25,10 +25,10 @@ use crate::outcome::{ControlError, ControlErrorKind};
 use crate::plan::draft::Draft;
 use crate::queries::releases::{applied_releases, is_rolled_back, release, releases, services_of};
 use crate::risks::{self, Change, Source};
-use crate::services::host_names;
-use crate::services::orchestrator::readiness::{self, Readiness};
-use crate::services::orchestrator::single_runs;
 use crate::{operations, routes};
+use skep_orchestrator::host_names;
+use skep_orchestrator::readiness::{self, Readiness};
+use skep_orchestrator::single_runs;
 
 /// Returns the transaction that carries out a deployment as the release `id`.
 pub(crate) fn transaction_for(

@@ -17,7 +17,7 @@ use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
 use crate::queries::releases::services_of;
 use crate::routes;
-use crate::services::orchestrator::forecast::{ServiceForecast, forecast};
+use crate::services::forecast::{ServiceForecast, forecast};
 
 /// The cluster as it would be right after a deployment.
 #[derive(Debug)]

@@ -18,7 +18,7 @@ use skep_tables::{Key, Tables, Transaction};
 
 use crate::outcome::Outcome;
 use crate::queries::releases::{release, releases, services_of};
-use crate::services::listening::{self, Novelty};
+use skep_orchestrator::listening::{self, Novelty};
 
 /// The length of a [`RequestSample`].
 pub const SAMPLE_PERIOD: Duration = Duration::from_secs(5);

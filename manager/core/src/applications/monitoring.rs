@@ -14,9 +14,9 @@ use super::failing_requests::reachable_services;
 use super::services;
 use crate::queries::releases::{release, services_of};
 use crate::routes;
-use crate::services::orchestrator::CRASHES_MAX;
-use crate::services::orchestrator::readiness::{self, Readiness};
-use crate::services::orchestrator::verdict::Fault;
+use skep_orchestrator::CRASHES_MAX;
+use skep_orchestrator::readiness::{self, Readiness};
+use skep_orchestrator::verdict::Fault;
 
 /// A task that has run for this long has been of use, even if it has crashed in the end.
 const LONG_RUN: Duration = Duration::from_secs(60);

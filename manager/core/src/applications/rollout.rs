@@ -24,10 +24,10 @@ use crate::plan::alert_events;
 use crate::plan::draft::Draft;
 use crate::plan::wakeup::NextWakeup;
 use crate::queries::releases::{applied_releases, release, services_of};
-use crate::services::listening::{ClosedPort, Novelty, PortNeed, START_TIME, closed_route_port};
-use crate::services::orchestrator::readiness::{self, Readiness, ServiceProgress};
-use crate::services::orchestrator::verdict::{Fault, Verdict, verdict};
 use crate::{operations, problems, routes};
+use skep_orchestrator::listening::{ClosedPort, Novelty, PortNeed, START_TIME, closed_route_port};
+use skep_orchestrator::readiness::{self, Readiness, ServiceProgress};
+use skep_orchestrator::verdict::{Fault, Verdict, verdict};
 
 /// Maximum time to wait until all nodes route to the new tasks. A slow node does not fail a release.
 const ROUTING_TIMEOUT: Duration = Duration::from_secs(10);

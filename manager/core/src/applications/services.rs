@@ -9,6 +9,7 @@ use skep_model::port::PortConfig;
 use skep_model::{
     Application, CsiVolumeId, NetworkId, Owner, SecretBytes, Service, ServiceId, ServiceMode, ServiceSpec, TaskState,
 };
+use skep_orchestrator::allocator;
 use skep_tables::Tables;
 
 use super::internal_networks;
@@ -18,7 +19,7 @@ use crate::plan::draft::Draft;
 use crate::queries::releases::{release, services_of};
 use crate::routes;
 use crate::services::service::{self, ServiceChange};
-use crate::services::{allocator, csi_volume, network, service_state};
+use crate::services::{csi_volume, network, service_state};
 
 /// Whether services move to a new version or to an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

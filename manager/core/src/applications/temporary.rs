@@ -21,6 +21,7 @@ use skep_model::{
     Application, ApplicationId, Config, ConfigId, ConfigSpec, NetworkId, NetworkSpec, ObjectKey, Secret, SecretId,
     SecretSpec, Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec,
 };
+use skep_orchestrator::listening;
 use skep_tables::{Key, Tables};
 
 use crate::access::{confinement, ownership};
@@ -28,7 +29,7 @@ use crate::managed_volumes::{mounts, stored, temporary};
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
 use crate::queries::releases::services_of;
-use crate::services::{listening, network, payload, service, service_state};
+use crate::services::{network, payload, service, service_state};
 
 /// The number of characters that the name of a copy takes from the original's name, and from its own ID.
 const NAME_PART_LENS: (usize, usize) = (24, 6);

@@ -42,8 +42,8 @@ use crate::nodes::quorum::Quorum;
 use crate::outcome::{ControlError, Outcome};
 use crate::problems::alerts::AlertCommand;
 use crate::services::network;
-use crate::services::orchestrator::tests::{World, replicated};
 use crate::services::service::ServiceChange;
+use crate::services::tests::{World, replicated};
 
 /// Returns a cluster of two nodes. Tasks with the image `bad` fail, and those of jobs complete.
 fn cluster() -> World {
@@ -805,7 +805,7 @@ fn release_says_that_it_waits_for_an_old_task() {
     // The old task is told to stop once the new one has its image.
     for _ in 0..2 {
         world.work();
-        let plan = crate::services::orchestrator::plan(&world.tables, world.now, &mut skep_model::TaskId::random);
+        let plan = crate::services::tests::plan(&world.tables, world.now, &mut skep_model::TaskId::random);
         world.write(plan.transaction.actions);
     }
     let all = progress(&world.tables, world.tables.applications.by_name("shop").unwrap(), world.now);
@@ -872,7 +872,7 @@ fn outdated_task_keeps_its_port_and_gets_the_current_time_for_draining() {
     second.routes[0].drain_timeout = Some(Nanos::from_secs(7));
     let second = deployment(&world, vec![second]);
     submit(&mut world, second).unwrap();
-    let plan = crate::services::orchestrator::plan(&world.tables, world.now, &mut skep_model::TaskId::random);
+    let plan = crate::services::tests::plan(&world.tables, world.now, &mut skep_model::TaskId::random);
     world.write(plan.transaction.actions);
     assert_eq!(ports(&world), [("1".into(), 80), ("2".into(), 90)]);
     finish(&mut world);

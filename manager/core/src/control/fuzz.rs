@@ -8,7 +8,7 @@ use skep_tables::{Tables, Transaction, TransactionError};
 
 use super::request::existing_outcome;
 use super::*;
-use crate::services::orchestrator;
+use crate::services;
 
 const NOW: Timestamp = Timestamp::from_nanos(1_000_000_000_000);
 /// Maximum number of replicas for which the fuzzer runs the orchestrator. Larger services would
@@ -69,7 +69,7 @@ fn orchestrate(mut tables: Tables) {
     let mut numbers = 1..;
     for _ in 0..PLANS_MAX {
         let mut new_id = || TaskId::from_u128(numbers.next().unwrap());
-        let plan = orchestrator::plan(&tables, NOW, &mut new_id);
+        let plan = services::tests::plan(&tables, NOW, &mut new_id);
         if plan.transaction.is_empty() {
             return;
         }

@@ -20,7 +20,7 @@ use skep_tables::Action;
 use super::*;
 use crate::applications::{LocalTag, ServiceRequest, rollout};
 use crate::outcome::ControlErrorKind;
-use crate::services::orchestrator::tests::{World, replicated};
+use crate::services::tests::{World, replicated};
 
 const ROOT: &str = "root";
 /// The deployers, each with its application.

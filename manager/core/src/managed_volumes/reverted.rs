@@ -5,10 +5,12 @@
 
 use std::collections::BTreeSet;
 
-use skep_model::managed_volume::{CopyReport, CopyState, Generation, TrashId, TrashReason, VolumeCopy};
+use skep_model::managed_volume::{CopyReport, CopyState, TrashId, TrashReason, VolumeCopy};
 use skep_model::node_path::NodePath;
 use skep_model::remedy::Remedy;
 use skep_model::{ManagedVolume, Node, NodeState, Timestamp};
+pub use skep_orchestrator::volumes::reverted::reverted_to;
+pub(super) use skep_orchestrator::volumes::reverted::{describe, lost_directory, report};
 use skep_tables::{Key, Tables, Transaction};
 
 use super::catalog::{derive_id, edit, older_copies, stored};
@@ -18,17 +20,6 @@ use super::mounts::stop_tasks;
 use crate::outcome::{ControlError, ControlErrorKind};
 use crate::plan::draft::Draft;
 use crate::plan::wakeup::NextWakeup;
-
-/// Returns the last report about a copy that exists.
-pub(super) fn report<'a>(tables: &'a Tables, copy: &VolumeCopy) -> Option<&'a CopyReport> {
-    tables.nodes.get(copy.node)?.description.copies.iter().find(|report| report.id == copy.id && !report.is_deleted)
-}
-
-/// Returns the generation on a copy's disk, if it is lower than one that the node has reported before.
-#[must_use]
-pub fn reverted_to(tables: &Tables, copy: &VolumeCopy) -> Option<Generation> {
-    report(tables, copy).map(|report| report.generation).filter(|found| *found < copy.generation)
-}
 
 /// Returns whether a copy's node is ready, and has the copy with all of its writes.
 pub(super) fn is_up(tables: &Tables, copy: &VolumeCopy) -> bool {
@@ -100,12 +91,6 @@ fn learn_inode(draft: &mut Draft<'_>, volume: &ManagedVolume) -> Result<(), Cont
     edit(draft, &volume.name, |volume| volume.adopted.iter_mut().for_each(|adopted| adopted.place.inode = Some(inode)))
 }
 
-/// Returns the path of the user's directory of a copy, if that was deleted or replaced.
-fn lost_directory<'a>(tables: &Tables, volume: &'a ManagedVolume, copy: &VolumeCopy) -> Option<&'a str> {
-    let place = &volume.adopted.as_ref().filter(|adopted| adopted.copy == copy.id)?.place;
-    (place.inode.is_some() && report(tables, copy)?.inode != place.inode).then_some(&place.path)
-}
-
 /// Returns whether the user's directory of a volume was missing when its node last looked.
 #[must_use]
 pub fn lacks_directory(tables: &Tables, name: &str) -> bool {
@@ -173,15 +158,6 @@ pub(crate) fn replace_directory(draft: &mut Draft<'_>, name: &str, place: &NodeP
     })?;
     // A running task still has the old directory.
     stop_tasks(draft, name)
-}
-
-/// Returns the cause for the problem of a reverted copy.
-pub(super) fn describe(tables: &Tables, name: &str, copy: &VolumeCopy) -> String {
-    let node = &copy.node_name;
-    match stored(tables, name).and_then(|volume| lost_directory(tables, volume, copy)) {
-        Some(path) => format!("the directory {path} of volume {name:?} on node {node} was deleted, moved or replaced"),
-        None => format!("the disk of node {node} has returned to an earlier state, so volume {name:?} lacks writes"),
-    }
 }
 
 /// Returns the age of the data in the other copies and in the backups, each with the command that brings it back.

@@ -20,6 +20,7 @@ use skep_model::units::Nanos;
 use skep_model::volume_operation::{PauseState, Phase, Request};
 use skep_model::work::{WorkError, WorkOutput};
 use skep_model::{NodeId, NodeState, OperationId, Task, Timestamp, VolumeOperation};
+pub use skep_orchestrator::volumes::unfinished;
 use skep_tables::{Tables, Transaction};
 
 use super::catalog::{derive_id, new_copy, stored};
@@ -84,10 +85,6 @@ pub(super) fn plan(
         }
     }
     Ok(Transaction::new(now))
-}
-
-pub fn unfinished(tables: &Tables) -> impl Iterator<Item = &VolumeOperation> {
-    tables.volume_operations.iter().map(AsRef::as_ref).filter(|operation| !operation.phase.has_ended())
 }
 
 fn unfinished_backups(tables: &Tables) -> impl Iterator<Item = &VolumeOperation> {

@@ -30,8 +30,8 @@ use skep_tables::Action;
 
 use super::{VolumeCommand, orders};
 use crate::control::{Command, RequestId, change};
-use crate::services::orchestrator::tests::{World, replicated};
 use crate::services::service::ServiceChange;
+use crate::services::tests::{World, replicated};
 
 const SECOND: Duration = Duration::from_secs(1);
 

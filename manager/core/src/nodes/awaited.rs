@@ -8,7 +8,7 @@ use std::sync::Arc;
 use skep_model::{Node, Service, Task};
 use skep_tables::Tables;
 
-use crate::services::orchestrator::rebalance::{self, Move};
+use skep_orchestrator::rebalance::{self, Move};
 
 pub(super) fn services(tables: &Tables) -> impl Iterator<Item = &Arc<Service>> {
     tables.services.iter().filter(|service| !tables.gives_way(service.owner))

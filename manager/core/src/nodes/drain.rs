@@ -22,9 +22,10 @@ use crate::nodes::awaited;
 use crate::operations;
 use crate::outcome::{ControlError, Outcome};
 use crate::plan::wakeup::NextWakeup;
-use crate::services::orchestrator::rebalance::{self, Move};
-use crate::services::orchestrator::verdict::{self, Verdict};
-use crate::services::orchestrator::{forecast, readiness};
+use crate::services::forecast;
+use skep_orchestrator::readiness;
+use skep_orchestrator::rebalance::{self, Move};
+use skep_orchestrator::verdict::{self, Verdict};
 
 /// Checks a request for a drain, and stores it. `new` is its ID, unless the node is being drained already.
 pub(crate) fn start(

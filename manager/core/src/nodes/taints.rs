@@ -14,7 +14,7 @@ use skep_tables::{Key, Tables, Transaction};
 use crate::managed_volumes::rescue::{self, Rescue};
 use crate::managed_volumes::{failover_after_loss, mounts, unfinished};
 use crate::routes::{self, public_addresses};
-use crate::services::orchestrator::forecast;
+use crate::services::forecast;
 
 /// The number of working nodes that must be silent before a node's own tunnels are at fault. With one, either end may
 /// be.

@@ -3,7 +3,7 @@
 use sha2::{Digest as _, Sha256};
 use skep_model::cluster::RootCa;
 use skep_model::preparation::PendingPhase;
-use skep_model::{Adoption, ApplicationId, Node, OperationId, ReleaseId, Service, Timestamp};
+use skep_model::{Adoption, ApplicationId, Node, OperationId, ReleaseId};
 
 /// Returns the ID of an operation that has an object of its own, such as a release.
 pub(crate) const fn same(object: [u8; 16]) -> OperationId {
@@ -13,11 +13,6 @@ pub(crate) const fn same(object: [u8; 16]) -> OperationId {
 /// Returns an ID that stays the same while `label` does.
 fn derived(label: std::fmt::Arguments<'_>) -> OperationId {
     same(*Sha256::digest(label.to_string()).first_chunk().expect("a digest has 32 bytes"))
-}
-
-/// Returns the ID for an update that begins now.
-pub(crate) fn of_update(service: &Service, now: Timestamp) -> OperationId {
-    derived(format_args!("update {} {} {now}", service.id, service.meta.version))
 }
 
 /// Returns the ID of the batch of backups, or of the copy, that a pending release needs in `phase`.

@@ -12,7 +12,7 @@ use skep_tables::Tables;
 
 use super::nodes;
 use crate::managed_volumes::mounts::uses_local_volumes;
-use crate::services::orchestrator::single_runs;
+use skep_orchestrator::single_runs;
 
 /// A service is in a crash loop after this many failures within [`LOOP_WINDOW`].
 const LOOP_FAILURES: usize = 3;

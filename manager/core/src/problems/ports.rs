@@ -7,7 +7,7 @@ use skep_model::problem::Problem;
 use skep_model::remedy::Remedy;
 use skep_model::{Service, Task, TaskState, Timestamp};
 
-use crate::services::listening::START_TIME;
+use skep_orchestrator::listening::START_TIME;
 
 /// Explains why connections to a running task are refused.
 pub(super) fn wrong_port(service: &Service, tasks: &[&Task], now: Timestamp) -> Option<Problem> {

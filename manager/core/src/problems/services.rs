@@ -21,7 +21,7 @@ use skep_tables::Tables;
 use super::placement::Refusals;
 use super::{failures, ports, runs};
 use crate::managed_volumes::mounts::{self, is_irreplaceable};
-use crate::services::orchestrator::{dependencies, readiness};
+use skep_orchestrator::{dependencies, readiness};
 
 /// Maximum length of a chain of dependencies that is followed to its cause.
 const DEPENDENCY_DEPTH_MAX: usize = 8;

@@ -16,7 +16,7 @@ use skep_model::{Node, NodeState, Timestamp};
 use skep_tables::Tables;
 
 use crate::nodes::quorum::Quorum;
-use crate::services::orchestrator::forecast;
+use crate::services::forecast;
 
 /// The largest cluster for which [`summary`] tries each node. Each try plans all services several times.
 const SUMMARY_NODES_MAX: usize = 12;

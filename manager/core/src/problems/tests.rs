@@ -19,7 +19,7 @@ use skep_model::{
 use skep_tables::Action;
 
 use super::*;
-use crate::services::orchestrator::tests::{World, replicated};
+use crate::services::tests::{World, replicated};
 
 fn spec(change: impl FnOnce(&mut TaskSpec)) -> ServiceSpec {
     let mut spec = ServiceSpec { name: "web".into(), ..replicated(1) };

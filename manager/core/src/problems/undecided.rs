@@ -16,7 +16,7 @@ use skep_tables::Tables;
 use super::failures::{failed_with, has_failed};
 use super::services::{current_run, task_counts};
 use crate::managed_volumes::unfinished;
-use crate::services::listening::START_TIME;
+use skep_orchestrator::listening::START_TIME;
 
 /// The time that a node needs after its return to report its tasks, ports and peers.
 const SETTLE_TIME: Duration = Duration::from_secs(20);

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_model::{Application, ManagedVolumeId, Owner, Release, Service, Timestamp};
+use skep_model::{Application, ManagedVolumeId, Release, Service, Timestamp};
+pub use skep_orchestrator::owners::{follows_compose, release, services_of};
 use skep_tables::{Key, Tables};
 
 /// Returns the releases of an application, oldest first.
@@ -26,32 +27,6 @@ pub fn applied_releases<'a>(tables: &'a Tables, application: &Application) -> Ve
 pub(crate) fn is_rolled_back(tables: &Tables, application: &Application) -> bool {
     let newest = applied_releases(tables, application).pop();
     newest.is_some_and(|newest| newest.number != application.current || newest.reason.rollback_target().is_some())
-}
-
-/// Returns the release of an application with this number, if it is still kept.
-#[must_use]
-pub fn release<'a>(tables: &'a Tables, application: &Application, number: u64) -> Option<&'a Arc<Release>> {
-    tables.releases.find(Key::Owner(application.owner())).find(|release| release.number == number)
-}
-
-/// Returns whether the services of an owner come from `skep up`. A copy without a release is like its original.
-#[must_use]
-pub fn follows_compose(tables: &Tables, owner: Owner) -> bool {
-    let Some(application) = tables.application(owner) else { return false };
-    let original = application.original().and_then(|id| tables.applications.get(id));
-    let mut current = std::iter::once(application).chain(original).filter_map(|it| release(tables, it, it.current));
-    current.next().is_some_and(|current| current.spec.follows_compose)
-}
-
-/// Returns the services of an application, without those that are being removed and one-off containers.
-pub fn services_of<'a>(
-    tables: &'a Tables,
-    application: &Application,
-) -> impl Iterator<Item = &'a Arc<Service>> + use<'a> {
-    tables
-        .services
-        .find(Key::Owner(application.owner()))
-        .filter(|service| !service.removed && service.one_off.is_none())
 }
 
 /// Returns the releases whose secrets, configs and images must be kept, each with its application.

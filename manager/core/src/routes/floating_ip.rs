@@ -197,7 +197,7 @@ mod tests {
 
     use super::*;
     use crate::control::Command;
-    use crate::services::orchestrator::tests::Site;
+    use crate::services::tests::Site;
 
     fn configure(site: &mut Site, address: &str, hook: &str) -> Result<(), String> {
         let floating_ip = Some(address.parse().unwrap());

@@ -2,19 +2,12 @@
 
 use std::sync::Arc;
 
-use skep_model::csi_volume::CsiVolumeSpecError;
 use skep_model::id::CsiVolumeId;
 use skep_model::{CsiVolume, CsiVolumeSpec, Meta, NodeId, NodeState, ObjectKey, Owner};
 use skep_tables::{Tables, Transaction};
 
 use crate::access::ownership::set_label;
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
-
-impl From<CsiVolumeSpecError> for ControlError {
-    fn from(error: CsiVolumeSpecError) -> Self {
-        Self::invalid(error)
-    }
-}
 
 pub(crate) fn create(
     tables: &Tables,

@@ -7,7 +7,7 @@ use skep_model::node::NodeStatus;
 use skep_model::{Availability, CsiVolume, Node, NodeState, Service, ServiceId, Task, TaskId, TaskState, Timestamp};
 use skep_tables::{Tables, Transaction};
 
-use super::Planner;
+use super::planner::Planner;
 
 /// Maximum number of orchestrator runs. An update needs about four for each batch of tasks.
 const ROUNDS_MAX: usize = 2000;

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_model::network::NetworkSpecError;
 use skep_model::task::NetworkAttachmentConfig;
 use skep_model::{Cluster, Meta, Network, NetworkId, NetworkSpec, ObjectKey, Owner, ServiceSpec, Subnet};
 use skep_tables::{Tables, Transaction};
@@ -11,20 +10,10 @@ use skep_tables::{Tables, Transaction};
 use crate::access::ownership::set_label;
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
 use crate::queries::releases::follows_compose;
-use crate::services::allocator::{self, networks_of_service};
+use skep_orchestrator::allocator::{self, networks_of_service};
 
 /// Networks that exist on every node. Services can use them by name.
 pub const PREDEFINED: [&str; 3] = ["bridge", "host", "none"];
-
-impl From<NetworkSpecError> for ControlError {
-    fn from(error: NetworkSpecError) -> Self {
-        let reason = match error {
-            NetworkSpecError::Unsupported { .. } => ControlErrorKind::Unsupported,
-            NetworkSpecError::Name(_) | NetworkSpecError::Invalid(_) => ControlErrorKind::Invalid,
-        };
-        Self::new(reason, error)
-    }
-}
 
 pub(crate) fn create(
     tables: &Tables,

@@ -8,7 +8,7 @@ use skep_model::{IpSubnet, Network, Object, Service, ServiceMode};
 use skep_tables::{Action, Key, Tables, Transaction};
 
 use crate::outcome::{ControlError, ControlErrorKind};
-use crate::services::allocator::{ingress, networks_of_service};
+use skep_orchestrator::allocator::{ingress, networks_of_service};
 
 /// Fails if a transaction asks for more addresses in a network, and for more than it has. `after` is its result.
 pub(crate) fn check(before: &Tables, after: &Tables, transaction: &Transaction) -> Result<(), ControlError> {

@@ -1,7 +1,6 @@
 //! Creates, updates and removes secrets and configs.
 
 use skep_model::owner::{Author, requested_application};
-use skep_model::secret::PayloadError;
 use skep_model::service::UpdateState;
 use skep_model::{
     Config, ConfigId, ConfigSpec, ObjectKey, Owner, Release, Secret, SecretId, SecretSpec, Service, ServiceSpec,
@@ -10,21 +9,8 @@ use skep_model::{
 use skep_tables::{Tables, Transaction};
 
 use crate::access::ownership::set_label;
-use crate::outcome::{ControlError, ControlErrorKind, Outcome};
+use crate::outcome::{ControlError, Outcome};
 use crate::queries::releases::protected_releases;
-
-impl From<PayloadError> for ControlError {
-    fn from(error: PayloadError) -> Self {
-        let reason = match error {
-            PayloadError::Unsupported { .. } => ControlErrorKind::Unsupported,
-            PayloadError::Name(_)
-            | PayloadError::Empty { .. }
-            | PayloadError::TooLarge { .. }
-            | PayloadError::Template { .. } => ControlErrorKind::Invalid,
-        };
-        Self::new(reason, error)
-    }
-}
 
 /// Docker's exact error message for an attempt to change the name or data of a secret or config.
 const LABELS_ONLY: &str = "only updates to Labels are allowed";

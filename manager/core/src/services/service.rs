@@ -6,7 +6,6 @@ use skep_model::container::Privileges;
 use skep_model::managed_volume::VolumeUser;
 use skep_model::owner::{Author, NAMESPACE_LABEL, requested_application};
 use skep_model::service::UpdateState;
-use skep_model::spec_error::ServiceSpecError;
 use skep_model::task::Slot;
 use skep_model::{
     Extensible, Node, Owner, SecretBytes, Service, ServiceId, ServiceMode, ServiceSpec, TaskState, Timestamp,
@@ -19,27 +18,12 @@ use crate::managed_volumes::choice::{self, CopyChoice, violated_constraint};
 use crate::managed_volumes::{Catalog, mounts};
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
 use crate::routes;
-use crate::services::allocator::endpoint;
-use crate::services::orchestrator::{resume_rollback, roll_back, start_update};
 use crate::services::references::check_references;
+use skep_orchestrator::allocator::endpoint;
+use skep_orchestrator::{resume_rollback, roll_back, start_update};
 
 /// Length of a generated service name: the first characters of the service's id.
 const GENERATED_NAME_LEN: usize = 12;
-
-impl From<ServiceSpecError> for ControlError {
-    fn from(error: ServiceSpecError) -> Self {
-        let reason = match error {
-            ServiceSpecError::Unsupported(_) => ControlErrorKind::Unsupported,
-            ServiceSpecError::Name(_)
-            | ServiceSpecError::NoImage
-            | ServiceSpecError::Replicas(_)
-            | ServiceSpecError::Constraint(_)
-            | ServiceSpecError::OutOfRange { .. }
-            | ServiceSpecError::Invalid(_) => ControlErrorKind::Invalid,
-        };
-        Self::new(reason, error)
-    }
-}
 
 /// Adds the creation of a service to `tx`, with its VIPs and published ports. The orchestrator creates the tasks later.
 ///

@@ -7,7 +7,7 @@ use skep_model::{Service, ServiceId, ServiceSpec, Timestamp};
 use skep_tables::{Tables, Transaction};
 
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
-use crate::services::orchestrator::{dependencies, single_runs, start_update};
+use skep_orchestrator::{dependencies, single_runs, start_update};
 
 /// Returns a copy of a service that has not been removed.
 pub(crate) fn load(tables: &Tables, id: ServiceId) -> Result<Service, ControlError> {

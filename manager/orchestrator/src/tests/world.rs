@@ -1,15 +1,20 @@
 //! A simulated cluster with one service, whose workers carry out the orchestrator's plans.
+//!
+//! The tests of `skep-manager-core` include this file, too, and give it their own planner.
+
+#![allow(dead_code, reason = "each of the two crates uses a part")]
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use skep_model::ServiceMode;
 use skep_model::managed_volume::VolumeSharing;
 use skep_model::node::testing;
-use skep_model::service::UpdateState;
+use skep_model::service::{UpdateConfig, UpdateState};
 use skep_model::{NodeId, NodeState, Service, ServiceId, ServiceSpec, Task, TaskId, TaskSpec, TaskState, Timestamp};
 use skep_tables::{Action, Tables};
 
-use crate::services::orchestrator::{Plan, Planner};
+use super::{Plan, Planner, check_transaction, new_planner};
 
 /// The simulated cluster: its state and its clock.
 pub(crate) struct World {
@@ -36,7 +41,7 @@ impl World {
             tables: Tables::default(),
             now: Timestamp::from_nanos(1_000_000_000_000_000),
             index: 0,
-            planner: Planner::default(),
+            planner: new_planner(),
             next_task: 1,
             outcome: |_| TaskState::Running,
             on_start: |_| {},
@@ -54,7 +59,7 @@ impl World {
         self.index += 1;
         let transaction = skep_tables::Transaction { at: self.now, actions };
         // The store would refuse such a transaction.
-        crate::access::confinement::check(&self.tables, &transaction).unwrap();
+        check_transaction(&self.tables, &transaction).unwrap();
         self.tables.apply_for_test(self.index, transaction).unwrap();
         for volume in self.tables.managed_volumes.iter().filter(|volume| volume.sharing == VolumeSharing::Shared) {
             assert!(!volume.is_split(), "{volume:#?}");
@@ -216,4 +221,23 @@ impl World {
     pub(crate) fn update_state(&self) -> Option<UpdateState> {
         self.service().update_status.as_ref().map(|status| status.state)
     }
+}
+
+/// Returns the seeds of a randomized test. `SKEP_TEST_RUNS` overrides their number, and
+/// `SKEP_TEST_SEED` sets the first one.
+pub(crate) fn seeds(count: u64) -> std::ops::Range<u64> {
+    let variable = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
+    let first = variable("SKEP_TEST_SEED", 0);
+    first..first + variable("SKEP_TEST_RUNS", count)
+}
+
+pub(crate) fn replicated(replicas: u64) -> ServiceSpec {
+    ServiceSpec { name: "web".into(), mode: ServiceMode::Replicated { replicas }, ..ServiceSpec::default() }
+}
+
+/// Returns a replicated service with an image, and with this configuration for its updates.
+pub(crate) fn with_update(replicas: u64, config: UpdateConfig) -> ServiceSpec {
+    let mut spec = ServiceSpec { update_config: Some(config), ..replicated(replicas) };
+    std::sync::Arc::make_mut(&mut spec.task_template).container.image = "web".into();
+    spec
 }

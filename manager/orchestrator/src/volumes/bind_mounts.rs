@@ -11,7 +11,7 @@ use skep_model::task::Slot;
 use skep_model::{Node, NodeId, Owner, Service, ServiceMode, Task, TaskSpec};
 use skep_tables::Tables;
 
-use crate::outcome::ControlError;
+use crate::error::ControlError;
 
 /// A path on a node that a service mounts, and that the cluster neither moves nor backs up.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,12 +25,12 @@ pub struct BoundPath {
 }
 
 /// Returns [`TaskSpec::files_node`] if that node is still in the cluster.
-pub(crate) fn files_node(tables: &Tables, task: &TaskSpec) -> Option<NodeId> {
+pub fn files_node(tables: &Tables, task: &TaskSpec) -> Option<NodeId> {
     task.files_node.filter(|node| tables.nodes.contains(*node))
 }
 
 /// Returns whether a node satisfies the constraints of a task, and has its files.
-pub(crate) fn allows(tables: &Tables, task: &TaskSpec, node: &Node) -> bool {
+pub fn allows(tables: &Tables, task: &TaskSpec, node: &Node) -> bool {
     let mut constraints = task.placement.constraints.iter().filter_map(|text| text.parse::<Constraint>().ok());
     files_node(tables, task).is_none_or(|id| id == node.id) && constraints.all(|rule| rule.is_satisfied_by(node))
 }
@@ -46,7 +46,7 @@ fn last_runs<'a>(tables: &'a Tables, service: &Service) -> BTreeMap<Slot, (NodeI
 }
 
 /// Returns the nodes on which the replicas of a service have last run.
-pub(crate) fn nodes_of(tables: &Tables, service: &Service) -> BTreeSet<NodeId> {
+pub fn nodes_of(tables: &Tables, service: &Service) -> BTreeSet<NodeId> {
     last_runs(tables, service).into_values().map(|(node, _)| node).collect()
 }
 
@@ -62,7 +62,7 @@ fn follows_its_writes(service: &Service) -> bool {
 }
 
 /// Returns the node on which a replica must stay, and the source of a bind mount that is the reason.
-pub(crate) fn home<'a>(tables: &Tables, service: &'a Service, slot: Slot) -> Option<(NodeId, &'a str)> {
+pub fn home<'a>(tables: &Tables, service: &'a Service, slot: Slot) -> Option<(NodeId, &'a str)> {
     let task = &service.spec.task_template;
     let mounts = &task.container.mounts;
     if let Some(node) = files_node(tables, task) {
@@ -105,7 +105,7 @@ pub fn in_use(tables: &Tables) -> BTreeSet<BoundPath> {
 }
 
 /// Fails if services cannot do without the bind mounts of a node. `way_out` completes the sentence "Or use".
-pub(crate) fn check_node_is_free(tables: &Tables, node: &Node, way_out: &str) -> Result<(), ControlError> {
+pub fn check_node_is_free(tables: &Tables, node: &Node, way_out: &str) -> Result<(), ControlError> {
     let needed = in_use(tables).into_iter().filter(|path| path.node == node.id && path.is_needed);
     let needed: Vec<String> = needed.map(|path| format!("{} (of {})", path.source, path.service)).collect();
     if needed.is_empty() {

@@ -15,21 +15,17 @@ use skep_model::{
 use skep_tables::{Key, Tables, Transaction};
 
 use super::mounts::{named_mounts, names_in_spec};
-use crate::access::ownership::foreign_volume_owner;
-use crate::outcome::ControlError;
-use crate::plan::draft::Draft;
+use crate::draft::Draft;
+use crate::error::ControlError;
+use crate::volumes::owners::foreign_volume_owner;
 
 /// Returns the stored record of a volume.
-pub(crate) fn stored<'a>(tables: &'a Tables, name: &str) -> Option<&'a Arc<ManagedVolume>> {
+pub fn stored<'a>(tables: &'a Tables, name: &str) -> Option<&'a Arc<ManagedVolume>> {
     tables.managed_volumes.get(ManagedVolumeId::of(name))
 }
 
 /// Changes the record of a volume, and creates it if it is missing. Fails if that would split a shared volume.
-pub(crate) fn edit(
-    draft: &mut Draft<'_>,
-    name: &str,
-    change: impl FnOnce(&mut ManagedVolume),
-) -> Result<(), ControlError> {
+pub fn edit(draft: &mut Draft<'_>, name: &str, change: impl FnOnce(&mut ManagedVolume)) -> Result<(), ControlError> {
     let before =
         stored(draft.tables(), name).map_or_else(|| ManagedVolume::new(name), |volume| ManagedVolume::clone(volume));
     let mut volume = before.clone();
@@ -55,35 +51,35 @@ pub fn history(tables: &Tables) -> History {
 
 /// Returns a new ID that workers cannot guess. The same state and label give the same ID, which
 /// keeps plans repeatable.
-pub(crate) fn derive_id(tables: &Tables, label: std::fmt::Arguments<'_>) -> u128 {
+pub fn derive_id(tables: &Tables, label: std::fmt::Arguments<'_>) -> u128 {
     let secret = tables.cluster().map_or(&[][..], |cluster| cluster.root_ca.key_pem.expose());
     let digest = Sha256::new().chain_update(secret).chain_update(format!("{} {label}", tables.index)).finalize();
     digest.first_chunk().map_or(0, |bytes| u128::from_be_bytes(*bytes))
 }
 
 /// Returns a copy with a new ID.
-pub(crate) fn new_copy(tables: &Tables, volume: &str, node: &Node, state: CopyState) -> VolumeCopy {
+pub fn new_copy(tables: &Tables, volume: &str, node: &Node, state: CopyState) -> VolumeCopy {
     VolumeCopy::new(CopyId::from_u128(derive_id(tables, format_args!("copy {volume} {}", node.id))), node, state)
 }
 
 /// Returns whether the data of a lost copy can be recovered, at least in part.
-pub(super) fn is_recoverable(volume: &ManagedVolume, lost: &VolumeCopy) -> bool {
+pub fn is_recoverable(volume: &ManagedVolume, lost: &VolumeCopy) -> bool {
     volume.backups.iter().any(|backup| backup.replica == lost.replica()) || older_copies(volume).next().is_some()
 }
 
 /// Returns whether a volume belongs to a temporary copy of an application.
-pub(super) fn is_temporary(tables: &Tables, volume: &ManagedVolume) -> bool {
+pub fn is_temporary(tables: &Tables, volume: &ManagedVolume) -> bool {
     volume.owner.is_some_and(|owner| tables.is_temporary(owner))
 }
 
 /// Returns the copies that a user can promote.
-pub(super) fn older_copies(volume: &ManagedVolume) -> impl Iterator<Item = &VolumeCopy> {
+pub fn older_copies(volume: &ManagedVolume) -> impl Iterator<Item = &VolumeCopy> {
     volume.copies.iter().filter(|copy| matches!(copy.state, CopyState::Standby | CopyState::Outdated))
 }
 
 /// Returns the node that has a copy whose own node is down or removed, because the host has left
 /// the cluster and joined again.
-pub(super) fn rejoined_host<'a>(tables: &'a Tables, copy: &VolumeCopy) -> Option<&'a Node> {
+pub fn rejoined_host<'a>(tables: &'a Tables, copy: &VolumeCopy) -> Option<&'a Node> {
     if tables.nodes.get(copy.node).is_some_and(|node| node.status.state != NodeState::Down) {
         return None;
     }
@@ -97,7 +93,7 @@ pub(super) fn rejoined_host<'a>(tables: &'a Tables, copy: &VolumeCopy) -> Option
 /// The managed volumes of a cluster.
 #[derive(Debug)]
 pub struct Catalog<'a> {
-    pub(super) tables: &'a Tables,
+    pub tables: &'a Tables,
     volumes: BTreeMap<String, Arc<ManagedVolume>>,
 }
 
@@ -115,7 +111,7 @@ impl<'a> Catalog<'a> {
     }
 
     /// Returns a catalog for a plan that concerns no volumes.
-    pub(crate) const fn empty(tables: &'a Tables) -> Self {
+    pub const fn empty(tables: &'a Tables) -> Self {
         Self { tables, volumes: BTreeMap::new() }
     }
 
@@ -125,7 +121,7 @@ impl<'a> Catalog<'a> {
     }
 
     /// Returns whether a mount names a shared volume. The volumes of further replicas count like that of the first.
-    pub(crate) fn is_shared(&self, mount: &Mount) -> bool {
+    pub fn is_shared(&self, mount: &Mount) -> bool {
         self.get(&mount.of_first_replica().source).is_some_and(ManagedVolume::is_shared)
     }
 
@@ -165,7 +161,7 @@ impl<'a> Catalog<'a> {
 
     /// Returns the volumes whose data would be lost with a node, each with its services. The data of previews and
     /// rehearsals does not count, because it must not keep a node from its maintenance.
-    pub(crate) fn data_on(&self, node: &Node) -> BTreeMap<String, BTreeSet<String>> {
+    pub fn data_on(&self, node: &Node) -> BTreeMap<String, BTreeSet<String>> {
         let names = node.description.volumes.iter().map(|volume| &volume.name).chain(self.volumes.keys());
         let owner = |name: &str| self.get(name).and_then(|volume| volume.owner).unwrap_or_default();
         let found = names.filter(|name| !self.tables.gives_way(owner(name))).filter_map(|name| {
@@ -182,7 +178,7 @@ impl<'a> Catalog<'a> {
     }
 
     /// Returns whether a backup or another copy has at least a part of the data on a node.
-    pub(crate) fn is_recoverable(&self, name: &str, node: NodeId) -> bool {
+    pub fn is_recoverable(&self, name: &str, node: NodeId) -> bool {
         self.get(name).is_some_and(|volume| volume.current_on(node).is_some_and(|copy| is_recoverable(volume, copy)))
     }
 
@@ -316,7 +312,7 @@ impl<'a> Catalog<'a> {
     }
 
     /// Adds the changed records to a transaction.
-    pub(crate) fn write(self, transaction: &mut Transaction) {
+    pub fn write(self, transaction: &mut Transaction) {
         for mut volume in self.volumes.into_values() {
             if volume.copies_in(CopyState::Current).count() > 1 {
                 tell_copies_apart(Arc::make_mut(&mut volume));

@@ -19,7 +19,7 @@ use super::catalog::{Catalog, is_recoverable, older_copies, rejoined_host};
 
 /// The nodes on which a replica may use a volume.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum CopyChoice {
+pub enum CopyChoice {
     /// The replica has no data, so it can run anywhere.
     Any {
         /// Nodes with a copy that no other replica uses.
@@ -36,13 +36,13 @@ pub(crate) enum CopyChoice {
 }
 
 /// Returns the first of a service's constraints that excludes a node.
-pub(crate) fn violated_constraint<'a>(spec: &'a ServiceSpec, node: &Node) -> Option<&'a String> {
+pub fn violated_constraint<'a>(spec: &'a ServiceSpec, node: &Node) -> Option<&'a String> {
     let mut constraints = spec.task_template.placement.constraints.iter();
     constraints.find(|text| text.parse::<Constraint>().is_ok_and(|constraint| !constraint.is_satisfied_by(node)))
 }
 
 /// Chooses the copy of the volume `name` for a replica of the service `spec`.
-pub(crate) fn choose(catalog: &Catalog<'_>, name: &str, spec: &ServiceSpec, user: &VolumeUser) -> CopyChoice {
+pub fn choose(catalog: &Catalog<'_>, name: &str, spec: &ServiceSpec, user: &VolumeUser) -> CopyChoice {
     let tables = catalog.tables;
     let empty = ManagedVolume::new(name);
     let volume = catalog.get(name).unwrap_or(&empty);
@@ -149,12 +149,12 @@ fn recovery(tables: &Tables, volume: &ManagedVolume, lost: Option<&VolumeCopy>) 
 }
 
 /// Returns [`recovery`] as a part of a sentence.
-pub(super) fn remedy(tables: &Tables, volume: &ManagedVolume, lost: Option<&VolumeCopy>) -> Option<String> {
+pub fn remedy(tables: &Tables, volume: &ManagedVolume, lost: Option<&VolumeCopy>) -> Option<String> {
     recovery(tables, volume, lost).as_ref().map(Remedy::as_clause)
 }
 
 /// Returns the value of `skep restore --from` that selects a standby or outdated copy.
-pub(super) fn source_argument(copy: &VolumeCopy) -> String {
+pub fn source_argument(copy: &VolumeCopy) -> String {
     if copy.state == CopyState::Standby { "standby".to_owned() } else { format!("{:.12}", copy.id.to_string()) }
 }
 
@@ -167,7 +167,7 @@ fn is_on_ready_node(tables: &Tables, copy: &VolumeCopy) -> bool {
 }
 
 /// Lists the ways to go on without the data of a copy: recover it, or start empty.
-pub(super) fn ways_out(tables: &Tables, volume: &ManagedVolume, lost: &VolumeCopy) -> Remedy {
+pub fn ways_out(tables: &Tables, volume: &ManagedVolume, lost: &VolumeCopy) -> Remedy {
     let name = &volume.name;
     let node = &lost.node_name;
 
@@ -191,7 +191,7 @@ pub(super) fn ways_out(tables: &Tables, volume: &ManagedVolume, lost: &VolumeCop
 }
 
 /// Formats a time for messages: `2026-12-28 03:41 UTC`.
-pub(crate) fn minute(time: Timestamp) -> String {
+pub fn minute(time: Timestamp) -> String {
     let text = time.to_string();
     format!("{} UTC", text.get(..16).unwrap_or(&text).replace('T', " "))
 }
@@ -205,7 +205,7 @@ fn explain_loss(tables: &Tables, volume: &ManagedVolume, lost: &VolumeCopy) -> S
 }
 
 /// Describes what becomes of each volume of a node if the node is removed by force.
-pub(crate) fn removal_consequences(catalog: &Catalog<'_>, node: &Node) -> Vec<String> {
+pub fn removal_consequences(catalog: &Catalog<'_>, node: &Node) -> Vec<String> {
     let describe = |(name, services): (String, BTreeSet<String>)| {
         let volume = catalog.get(&name).filter(|_| catalog.is_recoverable(&name, node.id));
         let remedy = volume.and_then(|volume| remedy(catalog.tables, volume, volume.current_on(node.id)));
@@ -238,7 +238,7 @@ pub(crate) fn outage_hint(tables: &Tables, name: &str, node: NodeId) -> String {
 }
 
 /// Returns the number of copies that a service can use, at least one.
-pub(crate) fn replicas(spec: &ServiceSpec) -> usize {
+pub fn replicas(spec: &ServiceSpec) -> usize {
     match spec.mode {
         ServiceMode::Replicated { replicas } | ServiceMode::ReplicatedJob { total_completions: replicas, .. } => {
             usize::try_from(replicas).unwrap_or(usize::MAX).max(1)
@@ -247,7 +247,7 @@ pub(crate) fn replicas(spec: &ServiceSpec) -> usize {
     }
 }
 
-pub(super) const fn is_replica(slot: &Slot) -> bool {
+pub const fn is_replica(slot: &Slot) -> bool {
     matches!(slot, Slot::Replica(_))
 }
 

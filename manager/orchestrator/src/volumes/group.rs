@@ -14,7 +14,7 @@ use skep_tables::Tables;
 use super::catalog::stored;
 use super::choice::{is_replica, violated_constraint};
 use super::mounts::{expand_for, names, names_in_spec};
-use crate::managed_volumes::bind_mounts;
+use crate::volumes::bind_mounts;
 
 /// Returns the policies that services have for a volume.
 #[must_use]
@@ -29,18 +29,18 @@ pub fn policies<'a>(tables: &'a Tables, volume: &ManagedVolume) -> Vec<(&'a Serv
     all.filter(applies).collect()
 }
 
-pub(super) fn standby_policy<'a>(tables: &'a Tables, volume: &ManagedVolume) -> Option<&'a StandbyPolicy> {
+pub fn standby_policy<'a>(tables: &'a Tables, volume: &ManagedVolume) -> Option<&'a StandbyPolicy> {
     policies(tables, volume).into_iter().find_map(|(_, policy)| policy.standby.as_ref())
 }
 
 /// Returns the current copy of a volume if it has exactly one.
-pub(super) fn only_copy(volume: &ManagedVolume) -> Option<&VolumeCopy> {
+pub fn only_copy(volume: &ManagedVolume) -> Option<&VolumeCopy> {
     let mut current = volume.copies_in(CopyState::Current);
     current.next().filter(|_| current.next().is_none())
 }
 
 /// Returns the tasks of replicas, including those that have ended.
-pub(super) fn tasks_of<'a>(tables: &'a Tables, users: &'a BTreeSet<VolumeUser>) -> impl Iterator<Item = &'a Task> {
+pub fn tasks_of<'a>(tables: &'a Tables, users: &'a BTreeSet<VolumeUser>) -> impl Iterator<Item = &'a Task> {
     let names: BTreeSet<&str> = users.iter().map(|user| user.service.as_str()).collect();
     let services = names.into_iter().filter_map(|name| tables.services.by_name(name));
     let tasks = services.flat_map(|service| tables.tasks_of_service(service.id)).map(AsRef::as_ref);
@@ -49,11 +49,7 @@ pub(super) fn tasks_of<'a>(tables: &'a Tables, users: &'a BTreeSet<VolumeUser>) 
 
 /// Returns the users of a current copy, without those whose service has stopped mounting the volume. A service that
 /// was removed may return, so it counts.
-pub(super) fn present_users<'a>(
-    tables: &Tables,
-    volume: &str,
-    copy: &'a VolumeCopy,
-) -> impl Iterator<Item = &'a VolumeUser> {
+pub fn present_users<'a>(tables: &Tables, volume: &str, copy: &'a VolumeCopy) -> impl Iterator<Item = &'a VolumeUser> {
     let may_name_volume = move |source: &str| match source.split_once("{{") {
         Some((before_template, _)) => volume.starts_with(before_template),
         None => source == volume,
@@ -69,15 +65,15 @@ pub(super) fn present_users<'a>(
 /// Current copies on one node that belong together, because a task uses several of them or because
 /// their services must share a node.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Group {
+pub struct Group {
     /// The copy of each volume.
-    pub(super) copies: BTreeMap<String, CopyId>,
-    pub(super) users: BTreeSet<VolumeUser>,
+    pub copies: BTreeMap<String, CopyId>,
+    pub users: BTreeSet<VolumeUser>,
 }
 
 impl Group {
     /// Returns the group of a current copy.
-    pub(super) fn of(tables: &Tables, volume: &str, copy: &VolumeCopy) -> Self {
+    pub fn of(tables: &Tables, volume: &str, copy: &VolumeCopy) -> Self {
         let users = present_users(tables, volume, copy).cloned().collect();
         let mut group = Self { copies: BTreeMap::from([(volume.to_owned(), copy.id)]), users };
         loop {
@@ -111,14 +107,14 @@ impl Group {
     }
 
     /// Returns the existing services of the group, except global ones.
-    pub(super) fn services<'a>(&self, tables: &'a Tables) -> impl Iterator<Item = &'a Arc<Service>> + use<'a> {
+    pub fn services<'a>(&self, tables: &'a Tables) -> impl Iterator<Item = &'a Arc<Service>> + use<'a> {
         let replicas = self.users.iter().filter(|user| is_replica(&user.slot));
         let names: BTreeSet<String> = replicas.map(|user| user.service.clone()).collect();
         names.into_iter().filter_map(|name| tables.services.by_name(&name))
     }
 
     /// Adds the first replicas of the services that mount a volume without a current copy.
-    pub(super) fn add_future_users(&mut self, tables: &Tables, volume: &str) {
+    pub fn add_future_users(&mut self, tables: &Tables, volume: &str) {
         let services = tables.services.iter().filter(|service| !service.removed && service.one_off.is_none());
         let services = services.filter(|service| super::choice::replicas(&service.spec) != usize::MAX);
         let mounting = services.filter(|service| names_in_spec(&service.spec).contains(volume));
@@ -126,12 +122,12 @@ impl Group {
         self.users.extend(mounting.map(|service| VolumeUser { service: service.spec.name.clone(), slot }));
     }
 
-    pub(super) fn parts(&self) -> Vec<Part> {
+    pub fn parts(&self) -> Vec<Part> {
         self.copies.iter().map(|(volume, &id)| Part { volume: volume.clone(), old: Some(id), new: None }).collect()
     }
 
     /// Returns why a node cannot get new copies of these volumes.
-    pub(super) fn check_names<'a>(
+    pub fn check_names<'a>(
         &self,
         tables: &Tables,
         volumes: impl Iterator<Item = &'a str>,
@@ -155,7 +151,7 @@ impl Group {
     }
 
     /// Returns why a node cannot take the group's copies and run its replicas.
-    pub(super) fn check_node(&self, tables: &Tables, node: &Arc<Node>) -> Result<(), String> {
+    pub fn check_node(&self, tables: &Tables, node: &Arc<Node>) -> Result<(), String> {
         check_available(node)?;
         self.check_names(tables, self.copies.keys().map(String::as_str), node)?;
         let mut view = ClusterView::default();
@@ -188,13 +184,13 @@ impl Group {
     /// Returns the best node for the group, other than `except`. A node with a copy of its volumes
     /// comes first, because it has less to receive. Then the order is that of the scheduler: the fewest tasks of the
     /// same application and image, and the fewest tasks.
-    pub(super) fn best_node<'a>(&self, tables: &'a Tables, except: Option<NodeId>) -> Result<&'a Arc<Node>, String> {
+    pub fn best_node<'a>(&self, tables: &'a Tables, except: Option<NodeId>) -> Result<&'a Arc<Node>, String> {
         self.best_of(tables, tables.nodes.iter().filter(|node| Some(node.id) != except).collect())
     }
 
     /// Like [`best_node`](Self::best_node), but only among the managers and the nodes that an admin has chosen. Any
     /// other node could attract the data of all services by being idle.
-    pub(super) fn best_standby_node<'a>(&self, tables: &'a Tables, home: NodeId) -> Result<&'a Arc<Node>, String> {
+    pub fn best_standby_node<'a>(&self, tables: &'a Tables, home: NodeId) -> Result<&'a Arc<Node>, String> {
         let others = tables.nodes.iter().filter(|node| node.id != home);
         let (chosen, rest): (Vec<_>, Vec<_>) =
             others.partition(|node| node.role() == NodeRole::Manager || node.takes_standby_copies);
@@ -237,7 +233,7 @@ impl Group {
 const REFUSALS_SHOWN: usize = 3;
 
 /// Returns why a node takes no new tasks or copies.
-pub(super) fn check_available(node: &Node) -> Result<(), String> {
+pub fn check_available(node: &Node) -> Result<(), String> {
     let reason = match (node.status.state, node.spec.availability) {
         (NodeState::Down | NodeState::Unknown, _) => "it is down",
         (_, Availability::Drain) => "it is drained",
@@ -250,7 +246,7 @@ pub(super) fn check_available(node: &Node) -> Result<(), String> {
 }
 
 /// Returns whether a node was removed, or has been down for so long that its tasks are replaced.
-pub(super) fn is_lost(tables: &Tables, node: NodeId, now: skep_model::Timestamp) -> bool {
+pub fn is_lost(tables: &Tables, node: NodeId, now: skep_model::Timestamp) -> bool {
     let node = tables.nodes.get(node);
     node.is_none_or(|node| node.status.state == NodeState::Down && node.status.end_of_grace(now).is_none())
 }

@@ -84,7 +84,7 @@ impl<'a> Holds<'a> {
 }
 
 /// Returns whether a task may use a copy that an operation replaces, or must follow one that does.
-pub(super) fn is_in_the_way(tables: &Tables, operation: &VolumeOperation, task: &Task) -> bool {
+pub fn is_in_the_way(tables: &Tables, operation: &VolumeOperation, task: &Task) -> bool {
     let mounts_old_copy = || {
         let names = names(task);
         operation.parts.iter().any(|part| names.contains(&part.volume) && old_node(tables, part) == task.node_id)
@@ -94,6 +94,6 @@ pub(super) fn is_in_the_way(tables: &Tables, operation: &VolumeOperation, task: 
 }
 
 /// Returns the node of the copy that was current when the operation started.
-pub(super) fn old_node(tables: &Tables, part: &Part) -> Option<NodeId> {
+pub fn old_node(tables: &Tables, part: &Part) -> Option<NodeId> {
     Some(stored(tables, &part.volume)?.copy(part.old?)?.node)
 }

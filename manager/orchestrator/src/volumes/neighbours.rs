@@ -12,10 +12,11 @@ use super::catalog::Catalog;
 use super::choice::replicas;
 use super::group::Group;
 use super::mounts::names_in_spec;
-use crate::managed_volumes::bind_mounts;
+use crate::volumes::bind_mounts;
 
 /// The services that must run on the node of a volume, because they share it or other volumes.
-pub(crate) struct Neighbours<'a> {
+#[derive(Debug)]
+pub struct Neighbours<'a> {
     tables: &'a Tables,
     services: Vec<&'a Arc<Service>>,
     /// For each of their volumes that exists, the nodes that have it.
@@ -24,7 +25,7 @@ pub(crate) struct Neighbours<'a> {
 
 impl<'a> Neighbours<'a> {
     /// Returns the services of `owner` that are tied to a volume. Global services run on every node, and do not count.
-    pub(crate) fn of(catalog: &Catalog<'a>, owner: Owner, volume: &str) -> Self {
+    pub fn of(catalog: &Catalog<'a>, owner: Owner, volume: &str) -> Self {
         let tables = catalog.tables;
         let mut others: Vec<_> = tables.services.find(Key::Owner(owner)).collect();
         others.retain(|service| !service.removed && service.one_off.is_none() && replicas(&service.spec) != usize::MAX);
@@ -52,33 +53,33 @@ impl<'a> Neighbours<'a> {
         Self { tables, services, data_nodes }
     }
 
-    pub(crate) fn services(&self) -> &[&'a Arc<Service>] {
+    pub fn services(&self) -> &[&'a Arc<Service>] {
         &self.services
     }
 
-    pub(crate) fn names(&self) -> Vec<&str> {
+    pub fn names(&self) -> Vec<&str> {
         self.services.iter().map(|service| service.spec.name.as_str()).collect()
     }
 
     /// Returns whether the constraints, the images and the other data of the services let them run on a node.
-    pub(crate) fn can_run_on(&self, node: &Node) -> bool {
+    pub fn can_run_on(&self, node: &Node) -> bool {
         let is_allowed = |service: &&Arc<Service>| {
             bind_mounts::allows(self.tables, &service.spec.task_template, node)
-                && !crate::queries::platforms::avoids(self.tables, &service.spec.task_template, node)
+                && !crate::platforms::avoids(self.tables, &service.spec.task_template, node)
                 && bind_mounts::home(self.tables, service, Slot::Replica(1)).is_none_or(|(home, _)| home == node.id)
         };
         self.services.iter().all(is_allowed) && self.data_nodes.iter().all(|nodes| nodes.contains(&node.id))
     }
 
     /// Returns whether the volume can start on the node that has its directory.
-    pub(crate) fn can_stay_on(&self, node: NodeId) -> bool {
+    pub fn can_stay_on(&self, node: NodeId) -> bool {
         let node = self.tables.nodes.get(node);
         node.is_some_and(|node| node.spec.availability == Availability::Active && self.can_run_on(node))
     }
 
     /// Returns the nodes on which the first task may create the volume. If all of the services can start on some of
     /// these nodes now, returns only those.
-    pub(crate) fn candidates(&self) -> BTreeSet<NodeId> {
+    pub fn candidates(&self) -> BTreeSet<NodeId> {
         let mut nodes: Vec<&Arc<Node>> = self.tables.nodes.iter().filter(|node| self.can_run_on(node)).collect();
         let mut prefer = |is_better: &dyn Fn(&Arc<Node>) -> bool| {
             if nodes.iter().any(|node| is_better(node)) {
@@ -109,7 +110,7 @@ impl<'a> Neighbours<'a> {
     }
 
     /// Returns the best node for the services: one that has room for them now, with the fewest tasks.
-    pub(crate) fn best_node(&self) -> Option<NodeId> {
+    pub fn best_node(&self) -> Option<NodeId> {
         let group = self.group();
         let best = self.tables.nodes.iter().filter(|node| self.can_run_on(node)).min_by_key(|node| {
             let tasks = self.tables.tasks_of_node(node.id).filter(|task| task.is_runnable()).count();

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use skep_manager_core::routes::is_proxy;
-use skep_manager_core::services::allocator::{self, AddressAllocator};
 use skep_manager_core::services::network::attachment_advice;
 use skep_model::attachment::PER_NODE_MAX;
 use skep_model::{
     AttachmentGrant, AttachmentId, AttachmentRequest, Meta, Network, NetworkAttachment, NodeId, ObjectKey, Timestamp,
     encoding,
 };
+use skep_orchestrator::allocator::{self, AddressAllocator};
 use skep_raft_store::{Key, Store, Tables, Transaction};
 use skep_rpc::grpc::{AttachmentReply, AttachmentRequests};
 use tonic::Status;

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_manager_core::services::allocator;
 use skep_manager_core::{managed_volumes, routes};
 use skep_model::condition::Taints;
 use skep_model::overlay::NetworkObjectKey;
 use skep_model::resources::Platform;
 use skep_model::scaling::ZONE_LABEL;
 use skep_model::{NetworkId, Node, NodeId, NodeState, Object, Service, Task, TaskId};
+use skep_orchestrator::allocator;
 use skep_raft_store::{Change, Key, Tables};
 
 use super::network_objects::{NetworkObjectChanges, network_object, peer};

@@ -13,7 +13,6 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use skep_manager_core::routes;
-use skep_manager_core::services::allocator;
 use skep_model::expansion::{TemplateContext, TemplateNode};
 use skep_model::overlay::{
     Digests, Fingerprint, LastResort, NetworkObject, NetworkObjectKey, OverlayAttachment, OverlayNetwork,
@@ -25,6 +24,7 @@ use skep_model::target::Targets;
 use skep_model::{
     Network, NetworkAttachment, NetworkId, Node, NodeId, NodeState, Owner, Service, Task, TaskId, TaskState, encoding,
 };
+use skep_orchestrator::allocator;
 use skep_raft_store::{Key, Tables};
 use skep_rpc::grpc;
 

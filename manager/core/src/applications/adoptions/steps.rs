@@ -23,8 +23,8 @@ use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
 use crate::plan::wakeup::NextWakeup;
 use crate::queries::releases::{release, services_of};
-use crate::services::orchestrator::readiness::ServiceProgress;
-use crate::services::orchestrator::verdict::{Verdict, verdict};
+use skep_orchestrator::readiness::ServiceProgress;
+use skep_orchestrator::verdict::{Verdict, verdict};
 
 /// How long an adoption waits for a node that is down, before the application goes back.
 const NODE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -20,7 +20,8 @@ use crate::managed_volumes::{edit, stored};
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
 use crate::routes::certificates;
-use crate::services::{host_names, network, payload};
+use crate::services::{network, payload};
+use skep_orchestrator::host_names;
 
 /// A request to adopt applications.
 #[derive(Clone, Debug, Default, PartialEq, Extensible)]

@@ -18,7 +18,7 @@ use skep_tables::{Action, Transaction};
 use super::*;
 use crate::applications::{Deployment, ServiceRequest, rollout};
 use crate::control::{Command, RequestId, change};
-use crate::services::orchestrator::tests::{World, replicated};
+use crate::services::tests::{World, replicated};
 
 const NODES: [u128; 2] = [1, 2];
 

@@ -69,7 +69,7 @@ fn force(world: &mut World, kind: fn(Box<ServiceSpec>) -> ServiceChange) {
 /// Runs the orchestrator, but not the workers.
 fn plan_once(world: &mut World) {
     let mut next_task = world.next_task;
-    let plan = crate::services::orchestrator::plan(&world.tables, world.now, &mut || {
+    let plan = crate::services::tests::plan(&world.tables, world.now, &mut || {
         next_task += 1;
         TaskId::from_u128(next_task)
     });

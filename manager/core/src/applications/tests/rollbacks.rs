@@ -209,7 +209,7 @@ fn random_command(world: &mut World, random: &mut StdRng) -> String {
 
 #[test]
 fn random_series_lose_nothing_without_consent_touch_no_working_service_and_come_to_rest() {
-    for seed in crate::services::orchestrator::tests::seeds(25) {
+    for seed in crate::services::tests::seeds(25) {
         let mut random = StdRng::seed_from_u64(seed);
         let mut world = site(vec![written("api", "1", "a.test:80"), service("mailer", "1")]);
         let mut promised = BTreeSet::new();

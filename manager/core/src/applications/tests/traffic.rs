@@ -94,7 +94,7 @@ fn dependent_service_restarts_on_request_and_stops_first() {
     assert_eq!(world.tables.tasks.iter().filter(|task| task.service_name == "api").count(), 3);
 
     execute(&mut world, Command::RemoveApplication { name: "shop".into(), volumes: [].into() }).unwrap();
-    let plan = crate::services::orchestrator::plan(&world.tables, world.now, &mut skep_model::TaskId::random);
+    let plan = crate::services::tests::plan(&world.tables, world.now, &mut skep_model::TaskId::random);
     world.write(plan.transaction.actions);
     check(&world, &["; db:2"]);
     world.pass(Duration::from_secs(1));

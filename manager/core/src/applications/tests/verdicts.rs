@@ -5,7 +5,7 @@ use skep_model::task::StartSign;
 
 use super::super::failing_requests::{RequestSample, Requests, SAMPLE_PERIOD};
 use super::*;
-use crate::services::listening::{Novelty, closed_port};
+use skep_orchestrator::listening::{Novelty, closed_port};
 
 /// Returns a cluster in which a task listens on the numbers in the name of its image.
 fn listening_cluster() -> World {

@@ -295,7 +295,7 @@ fn check_only_own_changes(before: &Tables, after: &Tables, application: &str) ->
 #[test]
 fn deployers_stay_in_their_applications_and_confined_ones_stay_confined() {
     let (mut deployed, mut runs) = (0, 0);
-    for seed in crate::services::orchestrator::tests::seeds(30) {
+    for seed in crate::services::tests::seeds(30) {
         runs += 1;
         // A panic of the lab does not know the seed.
         eprintln!("seed {seed}");

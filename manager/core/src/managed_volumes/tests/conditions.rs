@@ -8,7 +8,7 @@ use skep_model::volume_policy::{StandbyPolicy, VolumePolicy};
 use super::*;
 use crate::nodes::taints;
 use crate::problems::task_counts;
-use crate::services::leases;
+use skep_orchestrator::leases;
 
 /// Lets the nodes report a condition, two seconds after each other.
 fn report(lab: &mut Lab, numbers: &[u128], kind: ConditionKind) {

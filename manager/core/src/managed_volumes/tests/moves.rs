@@ -10,7 +10,7 @@ use super::super::CopySelection;
 use super::*;
 use crate::control::{Command, RequestId, change};
 use crate::nodes::quorum::Quorum;
-use crate::services::leases::{LeaseTimers, grants};
+use skep_orchestrator::leases::{LeaseTimers, grants};
 
 fn is_finishing(world: &World) -> bool {
     world.tables.volume_operations.iter().any(|operation| operation.phase == Phase::Finishing)

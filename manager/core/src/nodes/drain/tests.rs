@@ -11,7 +11,7 @@ use skep_model::user::Principal;
 use super::*;
 use crate::control::{Command, RequestId, change};
 use crate::nodes::quorum::Quorum;
-use crate::services::orchestrator::tests::{World, replicated};
+use crate::services::tests::{World, replicated};
 
 const NODE: NodeId = NodeId::from_u128(1);
 const FORCED: DrainOptions = DrainOptions { force: true, ..DrainOptions::DEFAULT };

@@ -14,7 +14,7 @@ use crate::nodes::quorum::Quorum;
 use crate::operations;
 use crate::outcome::{ControlError, Outcome};
 use crate::plan::draft::Draft;
-use crate::services::orchestrator::readiness;
+use skep_orchestrator::readiness;
 
 /// Maximum number of nodes in a series. One transaction changes all of them, and those of the last series.
 const NODES_MAX: usize = 200;

@@ -14,7 +14,7 @@ use crate::nodes::awaited;
 use crate::nodes::quorum::Quorum;
 use crate::outcome::ControlError;
 use crate::routes::{self, dns, floating_ip};
-use crate::services::orchestrator::overlaps_on_reboot;
+use skep_orchestrator::overlaps_on_reboot;
 
 /// The effects of a series of reboots, if the tasks stay where they are until then.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -21,7 +21,7 @@ use crate::nodes::quorum::Quorum;
 use crate::operations::{self, Admission};
 use crate::plan::wakeup::NextWakeup;
 use crate::routes::{dns, floating_ip, public_addresses};
-use crate::services::orchestrator::{readiness, rebalance};
+use skep_orchestrator::{readiness, rebalance};
 
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30 * 60);
 /// The time for an installation, and again for the recovery after it.

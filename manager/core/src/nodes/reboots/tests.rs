@@ -9,7 +9,7 @@ use skep_model::{NodeState, TaskState};
 
 use super::*;
 use crate::control::Command;
-use crate::services::orchestrator::tests::Site;
+use crate::services::tests::Site;
 
 fn ids(numbers: &[u128]) -> Vec<NodeId> {
     numbers.iter().copied().map(NodeId::from_u128).collect()

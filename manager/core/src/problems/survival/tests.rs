@@ -5,7 +5,7 @@ use std::sync::Arc;
 use skep_model::units::ByteSize;
 
 use super::*;
-use crate::services::orchestrator::tests::{HOST, Site};
+use crate::services::tests::{HOST, Site};
 
 /// Returns the effect, the text and the remedy for one subject.
 #[track_caller]

@@ -24,7 +24,7 @@ use super::*;
 use crate::control::{Command, RequestId, change};
 use crate::nodes::quorum::Quorum;
 use crate::outcome::ControlError;
-use crate::services::orchestrator;
+use crate::services;
 
 const HOST: &str = "shop.example.com";
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -47,8 +47,7 @@ impl World {
         tx.create(fixtures::cluster());
         [1, 2].into_iter().for_each(|number| tx.create(testing::node(number)));
         tx.create(
-            crate::services::network::build_network(&[], &[].into(), &fixtures::cluster(), NetworkSpec::ingress())
-                .unwrap(),
+            services::network::build_network(&[], &[].into(), &fixtures::cluster(), NetworkSpec::ingress()).unwrap(),
         );
         world.write(tx);
         world
@@ -74,7 +73,7 @@ impl World {
             self.now,
         )?;
         self.write(tx);
-        self.write(orchestrator::plan(&self.tables, self.now, &mut TaskId::random).transaction);
+        self.write(services::tests::plan(&self.tables, self.now, &mut TaskId::random).transaction);
         Ok(())
     }
 

@@ -5,7 +5,7 @@ use skep_model::condition::{Condition, ConditionKind};
 
 use super::*;
 use crate::control::Command;
-use crate::services::orchestrator::tests::{HOST, Site};
+use crate::services::tests::{HOST, Site};
 
 fn connected() -> Site {
     let mut site = Site::new(3);

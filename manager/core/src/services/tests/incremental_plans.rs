@@ -208,5 +208,5 @@ fn task_that_waits_for_an_address_causes_no_further_writes() {
     world.settle();
     // The /29 has six host addresses. The gateway and the VIP take two.
     assert_eq!(world.running(), "n1:4");
-    assert!(crate::services::orchestrator::plan(&world.tables, world.now, &mut TaskId::random).transaction.is_empty());
+    assert!(crate::services::tests::plan(&world.tables, world.now, &mut TaskId::random).transaction.is_empty());
 }

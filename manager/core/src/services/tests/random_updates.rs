@@ -15,8 +15,8 @@ use skep_tables::Action;
 
 use super::{World, seeds, with_update};
 use crate::control::{Command, RequestId, change};
-use crate::services::orchestrator::Plan;
 use crate::services::service::ServiceChange;
+use skep_orchestrator::Plan;
 
 const NODES: u128 = 4;
 const SEEDS: u64 = 80;

@@ -13,7 +13,7 @@ use skep_tables::Action;
 use super::{World, replicated, with_update};
 use crate::control::{Command, RequestId, change};
 use crate::nodes::quorum::Quorum;
-use crate::services::orchestrator::rebalance::{describe, moves, plan_automatic, staying_services};
+use skep_orchestrator::rebalance::{describe, moves, plan_automatic, staying_services};
 
 const MINUTE: Duration = Duration::from_secs(60);
 

@@ -244,7 +244,7 @@ fn replacement_only_waits_for_a_task_on_a_drained_node_if_both_must_not_run_at_o
         world.settle();
         let node = world.tables.tasks.iter().find_map(|task| task.node_id).unwrap();
         world.node(u128::from_be_bytes(node.to_bytes()), |node| node.spec.availability = Availability::Drain);
-        let plan = crate::services::orchestrator::plan(&world.tables, world.now, &mut skep_model::TaskId::random);
+        let plan = crate::services::tests::plan(&world.tables, world.now, &mut skep_model::TaskId::random);
         world.write(plan.transaction.actions);
         assert_eq!(world.tables.tasks.iter().find(|task| task.is_runnable()).unwrap().desired_state, desired);
     }

@@ -1,10 +1,15 @@
 //! Tests that only a command or a schedule repeats a run whose policy forbids restarts.
 
-use skep_model::schedule::{RunState, Schedule};
-use skep_model::{ObjectKey, Task};
-use skep_tables::Transaction;
+use std::sync::Arc;
+use std::time::Duration;
 
-use super::*;
+use skep_model::node::testing;
+use skep_model::schedule::{RunState, Schedule};
+use skep_model::task::{RestartCondition, RestartPolicy};
+use skep_model::{Availability, NodeId, NodeState, ObjectKey, ServiceMode, ServiceSpec, Task, TaskState};
+use skep_tables::{Action, Transaction};
+
+use super::{World, replicated};
 use crate::problems;
 use crate::services::service_state;
 
@@ -13,8 +18,10 @@ const JOB: ServiceMode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_c
 
 /// Returns a cluster of two nodes in which the only task of a service runs on node 1.
 fn started(mode: ServiceMode, schedule: Option<Schedule>) -> World {
-    let spec = ServiceSpec { mode, schedule, ..replicated(1) };
-    let mut world = World::new(1, with_restart_policy(spec, restart_on(RestartCondition::None)));
+    let mut spec = ServiceSpec { mode, schedule, ..replicated(1) };
+    let policy = RestartPolicy { condition: RestartCondition::None, ..RestartPolicy::default() };
+    Arc::make_mut(&mut spec.task_template).restart_policy = Some(policy);
+    let mut world = World::new(1, spec);
     while world.created_tasks() == 0 {
         world.pass(MINUTE);
     }
