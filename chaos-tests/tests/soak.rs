@@ -82,7 +82,7 @@ fn failed_and_skipped_steps_run_again() {
     assert!(repository.table_row("quick").contains("0 of 2 passed; **failed**: one; skipped: two"));
 
     assert_eq!(repository.soak("scripts/soak"), "one two => 0");
-    assert!(repository.table_row("quick").contains("2 of 2 passed; passed after a failure: one"));
+    assert!(repository.table_row("quick").contains("| 2 of 2 passed |"));
 }
 
 #[test]

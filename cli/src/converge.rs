@@ -98,7 +98,7 @@ pub(crate) async fn wait(client: &Client, service: &str, options: &WaitArgs) -> 
     if options.quiet || is_brief { Ok(()) } else { print_line(&done) }
 }
 
-/// The monitoring window of a command: the time for which the tasks must stay as they are.
+/// The monitor period of a command: the time for which the tasks must stay as they are.
 #[derive(Default)]
 struct Monitor {
     stable_since: Option<Instant>,

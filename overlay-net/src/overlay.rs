@@ -1,5 +1,7 @@
 //! The overlay networks of one node. [`Overlay`] receives network state from the managers and
 //! containers from the worker, and keeps the kernel and the data path process up to date.
+//!
+//! `docs/design/networks.md` explains the design.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};

@@ -265,13 +265,13 @@ fn anti_spoofing(family: Family) -> Vec<Rule> {
 /// Tracks the routing mesh's connections from each node in a separate conntrack zone.
 ///
 /// Connections through different nodes can have the same client address and port, and reach the same task. The zones
-/// keep them apart, and the kernel gives the later connection another source port (ADR 8).
+/// keep them apart, and the kernel gives the later connection another source port.
 fn zones() -> Vec<Rule> {
     let separate = |device| vec![from(device), destination_in("ingress_subnets"), SetZoneBySourceMac];
     vec![separate(DEVICE), separate(VXLAN_DEVICE)]
 }
 
-/// Sends the replies of a published port back through the node that the client has connected to (ADR 8).
+/// Sends the replies of a published port back through the node that the client has connected to.
 fn return_path() -> Vec<Rule> {
     let mark_with_peer =
         |device| vec![from(device), destination_in("ingress_subnets"), IsNewConnection, SetConnectionMark("peer_of")];

@@ -6,6 +6,9 @@
 //!
 //! A crash while autolock is being enabled or disabled can leave some files encrypted and others
 //! not. Both kinds can be read.
+//!
+//! A manager that was stopped while the unlock key changed needs the old one for its next start. Enabling autolock does
+//! not change the key of the log, because that would not protect a copy of the disk that was made before.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! The reverse proxy that serves routes over HTTP and HTTPS (ADR 49).
+//! The reverse proxy that serves routes over HTTP and HTTPS.
 //!
 //! It runs as a separate, confined process, which outlives the daemon. It never reads a file or
 //! talks to a manager: the daemon sends it routes, certificates and the addresses of tasks.
@@ -12,6 +12,8 @@
 //!   the `tasks`, its `targets` and a connection from its `pool`. That connection uses a `task_socket`.
 //! - Decisions without I/O: `path`, `route_table`, `balancer`, `origin`, `headers`, `admission`,
 //!   `client_limits`, `entity_tag`, `framing`, `response_head` and `proxy_protocol`.
+//!
+//! `docs/design/routes.md` explains the design.
 
 mod activity;
 mod admission;

@@ -1,4 +1,4 @@
-//! The port and the protocol at which a route reaches each task (ADR 59).
+//! The port and the protocol at which a route reaches each task.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;

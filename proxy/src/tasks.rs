@@ -1,4 +1,4 @@
-//! The tasks of a service, the requests that are open to them, and their withdrawal (ADR 59).
+//! The tasks of a service, the requests that are open to them, and their withdrawal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;

@@ -2,7 +2,7 @@
 //!
 //! The timers of openraft cannot change while it runs, and they are also the time limits of its
 //! calls. They are therefore turned off, and this module uses [`Timers`] instead. See
-//! `docs/adr/0043-let-raft-s-timers-follow-the-round-trip-time.md`.
+//! `docs/design/store.md`.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};

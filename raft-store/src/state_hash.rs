@@ -1,4 +1,4 @@
-//! Computes the hash of a manager's state at one log index, for a comparison with other managers (ADR 96).
+//! Computes the hash of a manager's state at one log index, for a comparison with other managers.
 //!
 //! The state is rebuilt from the stored snapshot and log, as after a restart. Every manager can therefore answer for the
 //! same index while writes go on. The rest of the log must then lead to the state that is in memory.

@@ -3,6 +3,8 @@
 //!
 //! Functions that wait for openraft return boxed futures. Otherwise, every crate that calls them
 //! would compile openraft's generic code again, which takes a minute per crate.
+//!
+//! `docs/design/store.md` explains the design.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -845,8 +847,7 @@ fn successor<L: Ord>(own: RaftId, replication: &BTreeMap<RaftId, L>, reachable: 
     others.max_by_key(|(id, matched)| (reachable.contains(id), *matched)).map(|(&id, _)| id)
 }
 
-/// Returns the configuration of openraft. The reasons for each option are in
-/// `docs/adr/0037-choose-openraft-s-options.md`.
+/// Returns the configuration of openraft. `docs/design/store.md` says why the other options keep their defaults.
 fn raft_config(config: &StoreConfig, longest_lease: Duration) -> Result<openraft::Config, openraft::ConfigError> {
     let limit = u64::try_from(longest_lease.as_millis()).unwrap_or(u64::MAX);
     openraft::Config {
@@ -858,6 +859,7 @@ fn raft_config(config: &StoreConfig, longest_lease: Duration) -> Result<openraft
         heartbeat_interval: limit,
         election_timeout_min: limit.saturating_add(1),
         election_timeout_max: limit.saturating_add(2),
+        // After a short absence, a manager catches up from the log. A large snapshot may need a minute on a slow link.
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_interval),
         max_in_snapshot_log_to_keep: config.log_entries_kept,
         install_snapshot_timeout: 60_000,

@@ -7,6 +7,9 @@
 //!
 //! The watermark is raised only after the entries are on the disk, and its file is not synced then.
 //! After a power cut, the watermark may therefore be too low, but never too high.
+//!
+//! If the file itself is damaged, the manager logs a warning, and only checks that the database is not older than its
+//! backup.
 
 use std::fs::{File, OpenOptions};
 use std::io;

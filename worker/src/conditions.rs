@@ -1,4 +1,4 @@
-//! Tests this node, and reports the faults as its conditions (ADR 91). The leader decides what follows from them.
+//! Tests this node, and reports the faults as its conditions. The leader decides what follows from them.
 //!
 //! Each test has its own loop, so a test that hangs on a disk does not delay the others.
 

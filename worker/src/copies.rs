@@ -1,4 +1,4 @@
-//! Keeps the node's copies of managed volumes in the state that the leader has ordered (ADR 51).
+//! Keeps the node's copies of managed volumes in the state that the leader has ordered.
 
 mod directories;
 mod generations;

@@ -1,4 +1,4 @@
-//! Delays the stop signal of a task until it has answered its open requests (ADR 59).
+//! Delays the stop signal of a task until it has answered its open requests.
 //!
 //! The task's own sockets show these requests, so no proxy or manager has to report them:
 //!

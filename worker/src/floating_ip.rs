@@ -1,4 +1,4 @@
-//! Holds the floating address while the leader has chosen this node for it (ADR 71).
+//! Holds the floating address while the leader has chosen this node for it.
 //!
 //! With a lease, the node holds the address in any case. Without one, it keeps the address until it hears another host
 //! announce it, because the site should outlive the managers. The kernel removes the address if the daemon dies.

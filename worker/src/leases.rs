@@ -1,4 +1,4 @@
-//! Obtains the leases of exclusive tasks from the leader, and passes them to their containers (ADR 53).
+//! Obtains the leases of exclusive tasks from the leader, and passes them to their containers.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

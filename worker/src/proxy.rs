@@ -1,4 +1,4 @@
-//! Runs this node's proxy while the managers send it routes, and passes their changes on (ADR 49).
+//! Runs this node's proxy while the managers send it routes, and passes their changes on.
 //!
 //! The proxy has a network namespace with an address in the ingress network, like a container. A
 //! revision only counts as applied once the proxy has it, too. No task is therefore stopped while

@@ -1,4 +1,4 @@
-//! Runs the readiness check of a task, and reports its result (ADR 69).
+//! Runs the readiness check of a task, and reports its result.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant, SystemTime};

@@ -1,4 +1,4 @@
-//! Decides whether a node may restart the container of a task by itself (ADR 100).
+//! Decides whether a node may restart the container of a task by itself.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The places in which the copy engine remembers each copy of a volume, and their cleanup (ADR 66).
+//! The places in which the copy engine remembers each copy of a volume, and their cleanup.
 //!
 //! Losing such a state loses no data: the next transfer or backup then reads the whole volume.
 

@@ -1,4 +1,4 @@
-//! `skep adopt`: reads what Docker runs, shows a plan, and asks the cluster to take it over (ADR 67).
+//! `skep adopt`: reads what Docker runs, shows a plan, and asks the cluster to take it over.
 
 mod docker;
 mod files;

@@ -1,4 +1,4 @@
-//! Shows the risks of a deployment or a rollback, and gets the user's consent (ADR 98).
+//! Shows the risks of a deployment or a rollback, and gets the user's consent.
 
 use std::collections::BTreeSet;
 use std::io::IsTerminal as _;

@@ -1,4 +1,4 @@
-//! `skep upgrade`: copies a binary to all nodes, and asks the leader to install it on one at a time (ADR 89).
+//! `skep upgrade`: copies a binary to all nodes, and asks the leader to install it on one at a time.
 
 mod history;
 

@@ -3,6 +3,10 @@
 //! Bind mounts contain copies of files from the context, a stage or an image. Cache mounts persist
 //! between builds. Secret files are only kept in memory. A secret in an environment variable is
 //! part of the container's configuration, which is on disk while the step runs.
+//!
+//! Bind mounts are copied each time that the step runs. Mounted layers would need code for each storage driver, and
+//! id-mapped mounts would not show them. The context itself has the files that `.dockerignore` excludes, and a step
+//! could change it.
 
 use std::collections::BTreeSet;
 use std::os::fd::AsRawFd as _;

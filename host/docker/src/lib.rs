@@ -1,4 +1,4 @@
-//! Reads and controls a Docker Engine on the same host (ADR 67).
+//! Reads and controls a Docker Engine on the same host.
 //!
 //! This crate never changes or deletes data of Docker, and parses none of its stores. It uses the Engine API, and reads
 //! the files of secrets.

@@ -1,7 +1,7 @@
 //! Predicts which files of its contexts a build reads.
 //!
 //! Clients only send these files, because others may be large or unreadable, like the directory of a database. A base image
-//! can add instructions and variables, so the builder checks each source, and asks for one that is missing (ADR 92).
+//! can add instructions and variables, so the builder checks each source, and asks for one that is missing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -12,6 +12,8 @@
 //! | `RootfsMounter`, `Runtimes` | mount file systems, and run shims |
 //! | [`Images`], [`Volumes`], [`Networks`] | the resources that containers use |
 //! | `ContainerTable`, [`Events`] | record which containers exist, and what has happened |
+//!
+//! `docs/design/containers.md` explains the design.
 
 mod budgets;
 mod config;

@@ -1,4 +1,6 @@
 //! Images: local storage, and transfer from and to registries and other nodes.
+//!
+//! `docs/design/containers.md` explains the design.
 
 pub mod archive;
 pub mod attestation;

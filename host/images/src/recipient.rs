@@ -1,4 +1,4 @@
-//! The party for which a host stores an image (ADR 85).
+//! The party for which a host stores an image.
 
 use serde::{Deserialize, Serialize};
 

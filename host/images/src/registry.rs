@@ -2,6 +2,9 @@
 //!
 //! Handles TLS and authentication, and limits the size of everything that it reads into
 //! memory. It knows nothing about the image store.
+//!
+//! The crate `oci-client` supports neither client certificates nor trusted self-signed ones, which private registries
+//! use. A fork of it would be more code than this client.
 
 mod auth;
 mod certs;

@@ -3,6 +3,10 @@
 //! IPv4. It also reserves the ports, so that no other program of the host can use them.
 //!
 //! There is one proxy process per host. It keeps running without the daemon.
+//!
+//! A process for each port, as in Docker, or a proxy in each shim would need more memory. Containers see the gateway as
+//! the client of these connections. The proxy does not support SCTP. On a host with several addresses, a UDP reply may
+//! come from another one than the client has used. Ports of the routing mesh are not reserved.
 
 mod server;
 

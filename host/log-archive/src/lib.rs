@@ -1,4 +1,4 @@
-//! Keeps logs after their writers have gone, and searches them (ADR 73).
+//! Keeps logs after their writers have gone, and searches them.
 //!
 //! A log is a directory of *segments*. Each segment has up to 4 MiB of lines from one [`Writer`], which
 //! may be another process. There is no index: the name of a file has its times, and a search reads the files.

@@ -8,6 +8,8 @@
 //!
 //! This is the only crate that uses bincode, which is no longer maintained. All other code uses
 //! the traits and derive macros that this crate exports.
+//!
+//! `docs/design/store.md` explains the design.
 
 // The code that the derive macros generate refers to this crate as `skep_encoding`.
 extern crate self as skep_encoding;

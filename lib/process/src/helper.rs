@@ -1,5 +1,10 @@
 //! Starts helper processes, such as shims and archivers, from the daemon's own binary. Also
 //! contains the helper that creates namespaces.
+//!
+//! A container could open the binary through a helper's `/proc/PID/exe`, and overwrite it later (CVE-2019-5736). So
+//! helpers start from a detached, read-only mount, which nobody can remount. A sealed copy would cost memory and time
+//! for each container, a bind mount would stay behind after a crash, and libcontainer sets the dumpable flag again.
+//! `ps` shows `/` as a helper's executable: find helpers by their command line.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};

@@ -1,4 +1,4 @@
-//! Decides what the user of a command may change, and which applications are trusted (ADR 55 and 60).
+//! Decides what the user of a command may change, and which applications are trusted.
 //!
 //! The checks look at the transaction that results from a command. The same rules therefore hold for a
 //! deployment, a rollback, `service update`, and any later command.
@@ -9,6 +9,8 @@
 //! - `users` manages users and join tokens.
 //!
 //! `ownership`, `confinement`, `owned_images`, `preview_limits` and `registry_logins` say what an application has.
+//!
+//! `docs/design/access.md` explains the design.
 
 pub mod confinement;
 mod deployers;

@@ -1,4 +1,4 @@
-//! Deploys applications, watches their rollouts, and rolls them back (ADR 47).
+//! Deploys applications, watches their rollouts, and rolls them back.
 //!
 //! - `request` makes the choices that a deployment leaves open, and `host_files` one of them.
 //! - `directory_mounts` and `directories` make `./data` a volume. `predecessors` asks before a volume starts empty.
@@ -20,6 +20,8 @@
 //! - [`dry_run()`] predicts the effect of a deployment.
 //!
 //! `adoptions`, `backup_tests`, `git` and `previews` are operations that build on deployments.
+//!
+//! `docs/design/applications.md` explains the design.
 
 pub mod adoptions;
 pub mod backup_tests;

@@ -1,4 +1,4 @@
-//! Keeps track of the managed volumes of services, and moves, copies and backs them up (ADR 51).
+//! Keeps track of the managed volumes of services, and moves, copies and backs them up.
 //!
 //! Everything here is a pure function of the store. The leader calls [`plan`] before it plans
 //! tasks, so one writer decides both when a copy is replaced and where a task may start.
@@ -16,6 +16,8 @@
 //! - `readings` records the pauses and differences that copies and backups have seen.
 //! - `rescue` moves volumes off a node before it is taken out of service.
 //! - `temporary` fills and deletes the volumes of a temporary application.
+//!
+//! `docs/design/volumes.md` explains the design.
 
 mod backup_plans;
 mod backup_sets;

@@ -5,6 +5,8 @@
 //!   says which services they wait for.
 //! - `trust` decides which host may act as a node, and `agreement` which manager's state is in doubt.
 //! - `builds` chooses the node for a build, and `images` says which images a node may fetch and must keep.
+//!
+//! `docs/design/nodes.md` explains the design.
 
 pub mod agreement;
 mod awaited;

@@ -1,4 +1,4 @@
-//! Lets operations of all kinds know of each other (ADR 88).
+//! Lets operations of all kinds know of each other.
 //!
 //! - `applications`, `nodes` and `volumes` declare the header and the claims of each kind, from its phases.
 //! - `admission` decides whether an operation may take its claims.
@@ -7,6 +7,8 @@
 //!
 //! A claim follows from the phase, so no step can forget to release it. A new kind needs an entry in [`running`], a call of
 //! [`end`] in its last step, and an arm in `control::cancellation`.
+//!
+//! `docs/design/nodes.md` explains the design.
 
 mod admission;
 mod applications;

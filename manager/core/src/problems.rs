@@ -1,9 +1,11 @@
-//! Explains what is wrong with a cluster, and why (ADR 54).
+//! Explains what is wrong with a cluster, and why.
 //!
 //! [`find`] is a pure function of the store. `skep status`, `skep why`, `skep up`, the dashboard and
 //! alerts all show its texts.
 //!
 //! `alerts` announces problems, `survival` predicts them, and `history` records what has happened.
+//!
+//! `docs/design/nodes.md` explains the design.
 
 mod adoptions;
 mod agreement;

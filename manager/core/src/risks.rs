@@ -1,4 +1,4 @@
-//! Finds the changes that can lose data or let someone in (ADR 98).
+//! Finds the changes that can lose data or let someone in.
 //!
 //! Deployments and all kinds of rollbacks use [`find`]. A user accepts each risk by name. The cluster accepts none.
 //!

@@ -1,6 +1,8 @@
 //! Checks the routes of services against each other, and chooses the nodes that serve them.
 //!
 //! `certificates`, `dns`, `floating_ip` and `public_addresses` bring visitors to the routes. `route_errors` counts failures.
+//!
+//! `docs/design/routes.md` explains the design.
 
 pub mod certificates;
 pub mod dns;

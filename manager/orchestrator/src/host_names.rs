@@ -1,6 +1,9 @@
-//! Gives each replica of an application a host name that outlasts its tasks (ADR 82).
+//! Gives each replica of an application a host name that outlasts its tasks.
 //!
 //! Programs such as RabbitMQ keep their data under their host name, and start empty under another.
+//!
+//! A name is derived from the service's key and the slot. The application only stores older names, such as those of
+//! Docker. The name is not part of the spec, so recording it restarts nothing.
 
 use std::collections::BTreeMap;
 

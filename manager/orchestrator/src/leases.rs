@@ -1,4 +1,4 @@
-//! The leases of exclusive tasks (ADR 53).
+//! The leases of exclusive tasks.
 //!
 //! Invariant: two tasks of an exclusive replica never run at the same time.
 //!

@@ -13,7 +13,9 @@
 //! plan changes nothing unless something has happened.
 //!
 //! The [`Planner`] drives these steps. It remembers its last plan, in order to skip the services that nothing has
-//! affected since (ADR 56). A new planner plans all services, and both must always give the same result.
+//! affected since. A new planner plans all services, and both must always give the same result.
+//!
+//! `docs/design/orchestration.md` explains the design.
 
 mod addressing;
 pub mod allocator;

@@ -1,4 +1,4 @@
-//! Knows the ports on which a task should listen. Without a health check, they show whether it has started (ADR 83).
+//! Knows the ports on which a task should listen. Without a health check, they show whether it has started.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

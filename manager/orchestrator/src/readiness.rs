@@ -58,7 +58,7 @@ pub struct ServiceProgress {
     pub detail: String,
     /// The tasks of the current spec that have failed recently, oldest first.
     pub failed: Vec<Arc<Task>>,
-    /// The end of the monitoring period of the newest task. `None` if it is over.
+    /// The end of the monitor period of the newest task. `None` if it is over.
     pub stable_at: Option<Timestamp>,
     /// The time at which a slot last got its first running or completed task of the current spec.
     pub last_progress: Timestamp,

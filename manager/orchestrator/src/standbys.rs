@@ -1,4 +1,4 @@
-//! Lets a rolling update respect the readiness of tasks (ADR 69).
+//! Lets a rolling update respect the readiness of tasks.
 //!
 //! A task that runs but is not ready may be warming up. Or it may be a *standby*, such as the follower of a database,
 //! which stays unready until it takes over. An update cannot tell the two apart. So it does not wait for any particular

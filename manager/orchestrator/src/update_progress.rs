@@ -178,7 +178,7 @@ impl Update<'_> {
 
     /// Returns whether one of the tasks that this update has created in a slot has failed.
     fn has_failed_task(&self, tasks: &[&Task], wakeup: &mut NextWakeup) -> bool {
-        // If the delay between batches is longer than the monitoring period, a new task that ends
+        // If the delay between batches is longer than the monitor period, a new task that ends
         // during the delay also counts as failed.
         let window = self.monitor().max(self.config.delay.duration());
         let mut has_failed = false;

@@ -261,7 +261,7 @@ fn set_status_with(
     }
 }
 
-/// Ends the update after the monitoring period of the last new task, unless a slot still waits.
+/// Ends the update after the monitor period of the last new task, unless a slot still waits.
 fn finish(
     plan: &mut ServicePlan,
     cluster: &ClusterSnapshot<'_>,

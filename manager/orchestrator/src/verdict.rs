@@ -1,4 +1,4 @@
-//! Answers the question whether services work (ADR 83).
+//! Answers the question whether services work.
 //!
 //! Releases, previews, adoptions, tests of backups, drains, moves and restores all wait for this answer. They only differ
 //! in their services and their time limits.
@@ -72,7 +72,7 @@ pub fn verdict(
         return if is_overdue { Verdict::TimedOut(fault) } else { Verdict::Starting };
     }
 
-    // All services are up. Wait until the newest task has run for its monitoring period.
+    // All services are up. Wait until the newest task has run for its monitor period.
     match services.iter().filter_map(|(_, progress)| progress.stable_at).max() {
         Some(stable_at) => {
             wakeup.request(stable_at);

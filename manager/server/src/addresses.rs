@@ -1,4 +1,4 @@
-//! Follows managers whose addresses change (ADR 57).
+//! Follows managers whose addresses change.
 //!
 //! A manager keeps its Raft ID and its log. It tells the others its new address with the call that also
 //! joins the group. They use that address at once, so they can elect a leader, which then stores it.

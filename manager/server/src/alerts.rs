@@ -1,4 +1,4 @@
-//! Tells receivers when a problem begins, and when it ends (ADR 54).
+//! Tells receivers when a problem begins, and when it ends.
 //!
 //! The store has the problems that each receiver knows, so a new leader neither repeats nor forgets a
 //! message. The leader writes them after it has sent a message. If it fails in between, the message is

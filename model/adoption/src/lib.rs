@@ -1,4 +1,4 @@
-//! Plans how an application of Docker becomes one of Skep, for `skep adopt` (ADR 67). This crate does no I/O.
+//! Plans how an application of Docker becomes one of Skep, for `skep adopt`. This crate does no I/O.
 //!
 //! 1. [`Fleet`] has what Docker runs on all nodes, and groups it into [`Workload`]s.
 //! 2. `containers` and `swarm` describe each part of a workload as a service.

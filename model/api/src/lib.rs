@@ -3,6 +3,10 @@
 //! The types contain the fields that Skep uses, with the names from Docker's API documentation. Use
 //! [`json::read`] to deserialize them, because Docker clients and daemons may send `null` instead
 //! of omitting a field.
+//!
+//! The generated types of `bollard-stubs` do not suit a server: nearly all their fields are optional, so a response
+//! that lacks one would compile. Clients also depend on Docker's deviations from its specification, such as `null` for
+//! an empty list. `api_schema.rs` in the system tests compares the responses with that specification.
 
 pub mod adoption;
 pub mod application;

@@ -1,4 +1,4 @@
-//! The move of applications from Docker to this cluster, and back (ADR 67).
+//! The move of applications from Docker to this cluster, and back.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! The results of comparing the state of the managers (ADR 96).
+//! The results of comparing the state of the managers.
 
 use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;

@@ -1,4 +1,4 @@
-//! The receivers of alerts, and the problems that they have been told about (ADR 54).
+//! The receivers of alerts, and the problems that they have been told about.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! Applications and their releases.
 //!
 //! An application's current release determines its services. The leader changes all of them in one
-//! transaction, and then watches the [`Rollout`] until they run or one of them fails (ADR 47).
+//! transaction, and then watches the [`Rollout`] until they run or one of them fails.
 
 pub mod preparation;
 
@@ -278,7 +278,7 @@ pub struct Rollout {
     pub deferred: Option<DeferredChanges>,
 }
 
-/// The changes of a release that come last, so that traffic only moves to something that works (ADR 99).
+/// The changes of a release that come last, so that traffic only moves to something that works.
 #[derive(Clone, Debug, Default, PartialEq, Extensible)]
 pub struct DeferredChanges {
     /// The released specs of the services that do not have them yet, or have routes and ports that are still closed.
@@ -483,7 +483,7 @@ pub struct ReleaseFailure {
     pub restore: Remedy,
 }
 
-/// The cluster's response to the failure of a release (ADR 98).
+/// The cluster's response to the failure of a release.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub enum AutomaticRollback {

@@ -1,4 +1,4 @@
-//! The target of backups, and the records of the backups in it (ADR 52).
+//! The target of backups, and the records of the backups in it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -79,7 +79,7 @@ impl BackupTarget {
     }
 }
 
-/// The backups that count as those of one cluster: its own, and those that it has inherited (ADR 65).
+/// The backups that count as those of one cluster: its own, and those that it has inherited.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
 pub struct History {
     /// `None` while the store has no cluster yet.

@@ -1,4 +1,4 @@
-//! The plan of a volume's backups. It belongs to the volume, and deployments can only extend it (ADR 63).
+//! The plan of a volume's backups. It belongs to the volume, and deployments can only extend it.
 
 use std::fmt;
 use std::time::Duration;

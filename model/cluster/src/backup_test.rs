@@ -1,4 +1,4 @@
-//! Tests of backups, which start a temporary copy of an application on its restored volumes (ADR 65).
+//! Tests of backups, which start a temporary copy of an application on its restored volumes.
 
 use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;

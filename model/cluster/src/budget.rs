@@ -1,4 +1,4 @@
-//! The limits that a node enforces for the containers and builds of a preview (ADR 86).
+//! The limits that a node enforces for the containers and builds of a preview.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! The nodes and the limits for the builds of applications (ADR 75).
+//! The nodes and the limits for the builds of applications.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;

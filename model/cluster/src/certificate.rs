@@ -131,7 +131,7 @@ pub struct RouteSettings {
 }
 
 /// The time for which a node may hold the floating address after it has asked the leader for a lease. The leader
-/// chooses another node once the holder has been silent for this long (ADR 71).
+/// chooses another node once the holder has been silent for this long.
 pub const FLOATING_IP_LEASE: std::time::Duration = std::time::Duration::from_millis(2500);
 
 /// The node that the leader has chosen for the floating address.
@@ -153,7 +153,7 @@ pub enum HookState {
 }
 
 /// The route that leads to the managers instead of a service: to the dashboard, and to the API for users with
-/// a token. It has its host for itself (ADR 55).
+/// a token. It has its host for itself.
 #[derive(Clone, Debug, PartialEq, Extensible)]
 pub struct DashboardRoute {
     pub route: Route,

@@ -1,4 +1,4 @@
-//! The faults that a node finds in itself, and the taints that the leader derives from them (ADR 91).
+//! The faults that a node finds in itself, and the taints that the leader derives from them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

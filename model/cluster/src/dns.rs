@@ -1,4 +1,4 @@
-//! The DNS provider of a cluster, and the records of its routes (ADR 70).
+//! The DNS provider of a cluster, and the records of its routes.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

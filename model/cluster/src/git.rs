@@ -1,4 +1,4 @@
-//! Git repositories whose commits the leader deploys (ADR 77).
+//! Git repositories whose commits the leader deploys.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The managed volumes of services, and their copies on the nodes (ADR 51).
+//! The managed volumes of services, and their copies on the nodes.
 //!
 //! The store says which copy of a volume is current. A node only starts a task on that copy. A
 //! move, a restore and a failover all fill another copy, and then change this record.
@@ -75,7 +75,7 @@ pub struct ManagedVolume {
     pub sharing: VolumeSharing,
 }
 
-/// Whether the name of a volume stands for one set of files, or for one on each node (ADR 82).
+/// Whether the name of a volume stands for one set of files, or for one on each node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible)]
 pub enum VolumeSharing {
     /// No deployment has chosen, or the volume cannot be shared until a user has joined its copies. Tasks are placed
@@ -126,7 +126,7 @@ pub struct VolumeCopy {
 }
 
 /// A number that a node stores next to the files of a copy, and raises while they change. If it ever falls, the
-/// node's disk has returned to an earlier state (ADR 63).
+/// node's disk has returned to an earlier state.
 ///
 /// The number is the node's time, unless its clock was set back. It therefore also tells people the age of the data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]

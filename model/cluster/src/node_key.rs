@@ -1,4 +1,4 @@
-//! The key that identifies a node, and the hosts that claim to be the node (ADR 95).
+//! The key that identifies a node, and the hosts that claim to be the node.
 //!
 //! A copy of a node's disk has a valid certificate too. The cluster therefore stores the current key of each node.
 

@@ -1,4 +1,4 @@
-//! The header that all work of several steps has in common, and its claims (ADR 88).
+//! The header that all work of several steps has in common, and its claims.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The images that the deployers of an application may use, and their names for them (ADR 85).
+//! The images that the deployers of an application may use, and their names for them.
 
 use crate::{Extensible, Timestamp, UserId};
 

@@ -1,4 +1,4 @@
-//! The owners of objects, and what an application may use (ADR 60).
+//! The owners of objects, and what an application may use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -1,4 +1,4 @@
-//! Previews: temporary copies of an application that run other files, such as those of a branch (ADR 76).
+//! Previews: temporary copies of an application that run other files, such as those of a branch.
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -33,7 +33,7 @@ pub struct PreviewSettings {
     pub limits: PreviewLimits,
 }
 
-/// What each preview of an application may use (ADR 86).
+/// What each preview of an application may use.
 #[derive(Clone, Debug, PartialEq, Eq, Extensible, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]

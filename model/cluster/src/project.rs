@@ -1,4 +1,4 @@
-//! The directories of a Compose project that are volumes, and the questions about new volumes (ADR 64).
+//! The directories of a Compose project that are volumes, and the questions about new volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path};
@@ -116,7 +116,7 @@ pub fn repository_address(url: &str) -> String {
     format!("{host}/{}", path.trim_matches('/').trim_end_matches(".git")).to_lowercase()
 }
 
-/// The names of the values that a client has looked up for a project (ADR 84). It has none of the values.
+/// The names of the values that a client has looked up for a project. It has none of the values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]

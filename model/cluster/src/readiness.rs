@@ -1,4 +1,4 @@
-//! Readiness checks, which decide whether a running task gets connections (ADR 69).
+//! Readiness checks, which decide whether a running task gets connections.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The planned reboot of a node (ADR 72), and the upgrade of its daemon (ADR 89).
+//! The planned reboot of a node, and the upgrade of its daemon.
 
 use std::collections::BTreeSet;
 

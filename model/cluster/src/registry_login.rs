@@ -1,4 +1,4 @@
-//! The logins for registries that the cluster keeps (ADR 87).
+//! The logins for registries that the cluster keeps.
 
 use crate::{Extensible, SecretBytes, Timestamp};
 

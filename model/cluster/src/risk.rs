@@ -1,4 +1,4 @@
-//! The risks of a release: changes that can lose data or let someone in (ADR 98).
+//! The risks of a release: changes that can lose data or let someone in.
 
 use std::fmt;
 use std::str::FromStr;

@@ -331,7 +331,7 @@ pub struct Service {
     #[serde(skip)]
     pub original_ports: Option<Vec<u16>>,
     /// The routes and ports in the spec that get no traffic, because a release has yet to move them here, or has moved
-    /// them away (ADR 99).
+    /// them away.
     #[serde(skip)]
     pub closed_frontends: BTreeSet<Frontend>,
     /// The value of [`TaskSpec::force_update`] since which only restarts have raised it. Unlike a forced update, a

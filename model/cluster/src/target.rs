@@ -1,7 +1,7 @@
 //! Targets: how routes and published ports reach a task.
 //!
 //! An update can change a program together with its port. Each task therefore keeps the targets of its
-//! own version until it has stopped (ADR 59).
+//! own version until it has stopped.
 
 use std::collections::BTreeMap;
 

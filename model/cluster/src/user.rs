@@ -1,4 +1,4 @@
-//! Users, who reach the API and the dashboard with a token instead of as root (ADR 55).
+//! Users, who reach the API and the dashboard with a token instead of as root.
 
 use std::collections::BTreeSet;
 

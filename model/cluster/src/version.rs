@@ -1,7 +1,9 @@
 //! The cluster version, which says what all nodes of a cluster understand.
 //!
 //! It rises once all nodes support a higher one, and never falls. A change that older nodes would
-//! misread, such as a new kind of object, needs a new version (ADR 44).
+//! misread, such as a new kind of object, needs a new version.
+//!
+//! `docs/design/store.md` explains the design.
 
 use std::fmt;
 

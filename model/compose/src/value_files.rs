@@ -1,4 +1,4 @@
-//! Decides which files with values an environment or a preview gets (ADR 84).
+//! Decides which files with values an environment or a preview gets.
 //!
 //! The files with values are `.env`, `.env.*`, `*.env`, `.envrc`, each `env_file`, and the files of secrets. The same
 //! rule applies wherever the project uses one, also in a mount or a build context:

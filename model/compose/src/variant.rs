@@ -1,4 +1,4 @@
-//! The rules by which one project gives several applications: itself, its environments, and its previews (ADR 76).
+//! The rules by which one project gives several applications: itself, its environments, and its previews.
 
 use crate::value_files::ValueFiles;
 

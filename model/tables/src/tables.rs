@@ -2,6 +2,10 @@
 //!
 //! The state consists of maps whose copies share memory, so copying them costs almost nothing.
 //! Snapshots and slow readers work on such a copy and do not block writes.
+//!
+//! Behind a lock, slow readers would block the state machine, and reads from sled would have to decode each object. The
+//! maps are those of `imbl`, because `rpds` has no B-tree and needs more memory. Its licence, MPL-2.0, only covers
+//! changes to its own files.
 
 use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;

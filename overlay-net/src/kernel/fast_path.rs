@@ -2,7 +2,7 @@
 //! the interface that leads to another node.
 //!
 //! Once nftables has accepted the first packets of a connection, later packets bypass routing and
-//! nftables ([ADR 32](../../../docs/adr/0032-forward-known-connections-with-ebpf.md)).
+//! nftables.
 //!
 //! The fast path needs Linux 6.6 or later and a running daemon. Without the fast path, all packets
 //! pass through nftables.

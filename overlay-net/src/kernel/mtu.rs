@@ -1,7 +1,6 @@
 //! Chooses the MTU of the overlay networks on this node.
 //!
-//! A wrong choice only costs speed: tunnels split packets that are too large for the path to a peer
-//! ([ADR](../../../docs/adr/0042-split-packets-to-fit-the-path.md)).
+//! A wrong choice only costs speed: tunnels split packets that are too large for the path to a peer.
 
 use std::net::IpAddr;
 

@@ -3,7 +3,10 @@
 //! openraft records batch sizes in histograms, whose lookup tables use 25 MB of memory in each
 //! manager. Skep does not use these statistics. This crate provides the part of the API that
 //! openraft needs, and replaces the original through `[patch.crates-io]` in the workspace's
-//! `Cargo.toml` (ADR 10).
+//! `Cargo.toml`.
+//!
+//! A fork of openraft would be more to maintain. Remove this crate when openraft makes its statistics optional, or when
+//! the original creates its tables on demand.
 
 use std::marker::PhantomData;
 

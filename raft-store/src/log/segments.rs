@@ -1,4 +1,4 @@
-//! The format of the log's segments (ADR 111).
+//! The format of the log's segments.
 //!
 //! A segment is a series of records, each with its length in four bytes. Records are only ever added, also to truncate
 //! the log. Each is sealed together with its position and the tag of its predecessor. So a record that a power cut has

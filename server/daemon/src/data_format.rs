@@ -1,4 +1,4 @@
-//! The file that states the format of a data root, so that no build misreads the data of another (ADR 27).
+//! The file that states the format of a data root, so that no build misreads the data of another.
 
 use std::io::ErrorKind;
 use std::path::Path;

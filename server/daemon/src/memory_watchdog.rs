@@ -1,4 +1,4 @@
-//! Starts the kernel's OOM killer once the host's memory is used up (ADR 91).
+//! Starts the kernel's OOM killer once the host's memory is used up.
 //!
 //! The kernel only kills when it cannot free a single page. Until then, it drops cached files and reads them again, which can
 //! stall all processes for minutes: a leak would cost a database its lease. The kernel still chooses the victim.

@@ -1,4 +1,4 @@
-//! Starts the background loops of a node, and those that it has as a manager or as the leader (ADR 90).
+//! Starts the background loops of a node, and those that it has as a manager or as the leader.
 //!
 //! A loop does not check its node's role: it is cancelled when that role ends. The loops that only need the store are in
 //! `skep_manager`.

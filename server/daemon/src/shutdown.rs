@@ -1,7 +1,7 @@
 //! Stops the daemon and all containers before the host shuts down.
 //!
 //! The daemon cannot tell from SIGTERM whether it is only restarted. So the unit `skep-containers.service`,
-//! which systemd only stops with the host, runs [`shut_down`] (ADR 58).
+//! which systemd only stops with the host, runs [`shut_down`].
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! `skep setup --volume-disk`: puts the volumes of this host on XFS, which can clone files (ADR 66).
+//! `skep setup --volume-disk`: puts the volumes of this host on XFS, which can clone files.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};

@@ -1,4 +1,4 @@
-//! The dashboard: web pages that show the cluster, served by each manager (ADR 55).
+//! The dashboard: web pages that show the cluster, served by each manager.
 //!
 //! - `guard` checks each request, and `login` starts and ends sessions. `budget` limits anonymous clients.
 //! - `snapshot` keeps the state that all visitors share, `pages` renders it, and `live` sends the changes

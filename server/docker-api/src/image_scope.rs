@@ -1,4 +1,4 @@
-//! Decides whose names of images a request reads and writes (ADR 85).
+//! Decides whose names of images a request reads and writes.
 //!
 //! An admin uses the tags of the host. A deployer, and anybody who deploys a preview, uses the application's own map
 //! in the store. Such a caller also sees the host's images that an admin has built or loaded by hand.

@@ -1,9 +1,11 @@
-//! Deploys applications from Git repositories (ADR 77).
+//! Deploys applications from Git repositories.
 //!
 //! - `leader` checks the repositories, and starts the runs that `skep_manager_core::applications::git` asks for.
 //! - `run` deploys one commit: it checks it out, and runs `skep up` on it.
 //! - `repository` runs `git`, and `workspace` provides the directory and the sandbox for each program.
 //! - `webhooks` receives the notices of Git servers, and `description` shows the state.
+//!
+//! `docs/design/applications.md` explains the design.
 
 #![warn(clippy::disallowed_methods)]
 

@@ -1,4 +1,4 @@
-//! Finds out who sends a request, checks it against the user's role, and records it (ADR 55).
+//! Finds out who sends a request, checks it against the user's role, and records it.
 //!
 //! - `peer` identifies the caller.
 //! - `rules` has the table of the routes that viewers, deployers and the read-only socket may use, and

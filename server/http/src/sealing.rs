@@ -1,4 +1,4 @@
-//! Seals values for an application, and opens them in its deployments (ADR 78).
+//! Seals values for an application, and opens them in its deployments.
 
 use std::collections::BTreeMap;
 use std::convert::identity;

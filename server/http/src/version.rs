@@ -1,4 +1,8 @@
 //! Tells clients which versions of the API the daemon supports.
+//!
+//! Responses have the fields of all versions, because some clients use the newest one, and an upgrade would break their
+//! scripts. The version only matters where the same request has different meanings, as for `volume prune`. A client
+//! that rejects unknown fields would fail.
 
 use axum::extract::Path;
 use axum::http::{HeaderName, HeaderValue};

@@ -1,4 +1,4 @@
-//! Keeps a node in its cluster when addresses change (ADR 57).
+//! Keeps a node in its cluster when addresses change.
 
 use std::net::SocketAddr;
 

@@ -1,4 +1,4 @@
-//! The logs that outlive their tasks (ADR 73).
+//! The logs that outlive their tasks.
 //!
 //! - This module maintains the archive of this node, and `handover` takes over that of a leaving one.
 //! - `search` asks all nodes, and merges their answers.

@@ -1,4 +1,4 @@
-//! Records the events of the cluster on each manager, and merges them for `skep history` (ADR 74).
+//! Records the events of the cluster on each manager, and merges them for `skep history`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Collects metrics, logs and the history, merges those of all nodes, and sends alerts (ADR 54).
+//! Collects metrics, logs and the history, merges those of all nodes, and sends alerts.
 //!
 //! The runner in `skep-daemon` starts the loops. `skep-records` has the files of one node.
 

@@ -1,4 +1,4 @@
-//! Keeps the measurements of one node outside of Raft (ADR 54).
+//! Keeps the measurements of one node outside of Raft.
 //!
 //! - `collector` measures the node, its services and its routes. `history` keeps the values on disk.
 //! - `request_tally` decides which requests have failed, for charts, problems and releases.

@@ -1,4 +1,4 @@
-//! Decides which requests have failed, for charts, problems and releases alike (ADR 83).
+//! Decides which requests have failed, for charts, problems and releases alike.
 //!
 //! A request has failed if it gets status 5xx, or waits too long for a task. Time in which the proxy waits for the client
 //! never counts. A release has further excuses: a failed request only counts against it if the page has worked at some time,

@@ -2,7 +2,7 @@
 //!
 //! Each call has its own connection with one stream. A call can stream in both directions, and can
 //! be upgraded as for `exec`. The node only serves managers, and ends the calls of a manager that is
-//! demoted (ADR 45).
+//! demoted.
 
 use std::error::Error;
 use std::net::SocketAddr;

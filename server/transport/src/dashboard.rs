@@ -1,4 +1,4 @@
-//! Streams from the nodes that serve routes to the dashboard of a manager (ADR 55).
+//! Streams from the nodes that serve routes to the dashboard of a manager.
 //!
 //! Each stream carries one HTTP connection of a proxy. It gives no rights: its requests need a token or a session.
 

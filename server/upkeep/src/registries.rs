@@ -1,4 +1,4 @@
-//! Checks the cluster's logins for registries, and renews their passwords (ADR 87).
+//! Checks the cluster's logins for registries, and renews their passwords.
 
 use std::process::Stdio;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Backs up directories. `skep-volume-copy` finds and reads what has changed since the last backup (ADR 66).
+//! Backs up directories. `skep-volume-copy` finds and reads what has changed since the last backup.
 //!
 //! `rustic_core` can only store whole files, which it reads itself. So this module writes the packs.
 

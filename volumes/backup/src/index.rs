@@ -1,4 +1,4 @@
-//! The index of a repository, compared with the packs that the target really has (ADR 65).
+//! The index of a repository, compared with the packs that the target really has.
 //!
 //! An index only makes claims. A pack can be lost or damaged after it was written, and each node that has made a
 //! backup can add an index file with any content.

@@ -1,4 +1,4 @@
-//! Backups in restic's format, in a directory, on another node, or in S3 (ADR 52).
+//! Backups in restic's format, in a directory, on another node, or in S3.
 //!
 //! The daemon passes a [`Request`] to [`run`], which starts a helper process. Only that process
 //! opens a repository with `rustic_core`. This crate knows nothing of containers or of the cluster's store.
@@ -14,6 +14,8 @@
 //!
 //! Nothing that is read is trusted: a container controls the files of its volume, and each node
 //! that has made a backup can add anything to the repository.
+//!
+//! `docs/design/volumes.md` explains the design.
 
 #![warn(clippy::disallowed_methods)]
 

@@ -1,4 +1,4 @@
-//! Checks a repository, repairs its index, and finds the snapshots that cannot be restored (ADR 65).
+//! Checks a repository, repairs its index, and finds the snapshots that cannot be restored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;

@@ -1,4 +1,4 @@
-//! Finds what has changed in a directory, and brings a copy of it up to date (ADR 66). Moves of volumes, standby copies
+//! Finds what has changed in a directory, and brings a copy of it up to date. Moves of volumes, standby copies
 //! and backups all use this crate. All functions block.
 //!
 //! ```text

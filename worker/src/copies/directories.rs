@@ -1,4 +1,4 @@
-//! Notices that the user's directory of a copy was deleted or replaced (ADR 64).
+//! Notices that the user's directory of a copy was deleted or replaced.
 //!
 //! Such a copy lacks all of its writes. It reports the lowest generation, like a disk that has returned to the past.
 

@@ -1,4 +1,4 @@
-//! Raises the generations of the copies whose files change, and notices generations that have fallen (ADR 63).
+//! Raises the generations of the copies whose files change, and notices generations that have fallen.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Accepts the proxy's connections for the dashboard, and passes them on to a manager (ADR 55).
+//! Accepts the proxy's connections for the dashboard, and passes them on to a manager.
 //!
 //! The socket is on the loopback interface of the proxy's network namespace, so only the proxy reaches it.
 

@@ -1,4 +1,4 @@
-//! Handles the end of a task's container: restarts it, or reports that the task has ended (ADR 100).
+//! Handles the end of a task's container: restarts it, or reports that the task has ended.
 //!
 //! Under `skep up`, the node restarts a container whenever that is safe. A service of Swarm gets a new task from the
 //! leader instead, so its container is only restarted while there is no leader.

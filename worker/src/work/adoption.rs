@@ -1,4 +1,4 @@
-//! Carries out a node's part in moving an application from Docker, or back to it (ADR 67).
+//! Carries out a node's part in moving an application from Docker, or back to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;

@@ -1,4 +1,4 @@
-//! Freezes the writers of a backup at the moment that the leader has chosen for a whole application (ADR 100).
+//! Freezes the writers of a backup at the moment that the leader has chosen for a whole application.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};

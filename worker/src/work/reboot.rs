@@ -1,4 +1,4 @@
-//! Runs the command of `skep node reboot --run`, reboots the host (ADR 72), and installs upgrades (ADR 89).
+//! Runs the command of `skep node reboot --run`, reboots the host, and installs upgrades.
 
 use std::fs::{self, File};
 use std::io;

@@ -249,7 +249,7 @@ pub(crate) fn lost_node() {
     }
 }
 
-/// Measures the command that updates a web server, one task at a time. It includes the last task's monitoring window of 5 s.
+/// Measures the command that updates a web server, one task at a time. It includes the last task's monitor period of 5 s.
 pub(crate) fn rolling_update() {
     for implementation in Implementation::all() {
         let cluster = TestCluster::new(1);

@@ -1,4 +1,4 @@
-//! Gives the leader what it needs to create volumes: the user's answers, and the content of directories (ADR 64).
+//! Gives the leader what it needs to create volumes: the user's answers, and the content of directories.
 
 use std::collections::BTreeSet;
 use std::io::{IsTerminal as _, Write as _};

@@ -1,5 +1,9 @@
 //! AppArmor profiles of containers. Containers get the built-in default profile if the host
 //! supports AppArmor, unless they choose another one.
+//!
+//! The daemon loads that profile with `apparmor_parser`, because the binary format depends on the kernel. A host
+//! without the program counts as one without AppArmor. The profile is named `skep-default`, because Docker may run on
+//! the same host, but `docker-default` also selects it.
 
 use std::fs;
 use std::io::{self, Write as _};

@@ -3,6 +3,9 @@
 //! The container may replace its files with symlinks while they are being copied. Therefore, the
 //! archive code runs in a separate process that uses the container's root as its own root
 //! directory, so that symlinks cannot lead to the host's files.
+//!
+//! `openat2` is no alternative, because the crate `tar` opens files by path. In the container's mount namespace, a
+//! privileged process could interfere. As in Docker, files on a container's tmpfs therefore cannot be copied.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};

@@ -7,6 +7,10 @@
 //! 2. The helper enters the container's cgroup and its other namespaces, and gives up its privileges.
 //! 3. The helper forks the process, which is created in the container's PID namespace, and exits.
 //! 4. The shim is a subreaper, so it becomes the parent of the process.
+//!
+//! A custom seccomp profile must therefore allow `clone`. Freezing the container instead would also freeze the exec,
+//! and not every host has AppArmor. A container's first process cannot use this order, because it mounts `/proc` from
+//! inside its PID namespace.
 
 use std::fs::{self, File};
 use std::io;

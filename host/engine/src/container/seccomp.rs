@@ -9,6 +9,8 @@
 //! the compiled program ([`ProgramExecutor`](super::starter::ProgramExecutor)). With
 //! no-new-privileges, loading the filter needs no capabilities. Otherwise, the filter has to be
 //! installed before the capabilities are dropped.
+//!
+//! The crate `seccompiler` is faster, but cannot also filter the system calls of 32-bit programs.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};

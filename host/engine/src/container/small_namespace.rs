@@ -6,6 +6,9 @@
 //! The daemon keeps an empty namespace. For each start, the shim copies that one, and mounts this container's paths into it, as
 //! the host has them at that moment. This only saves time: if a container needs more of the host, or if any step fails,
 //! the shim calls libcontainer in the host's namespace.
+//!
+//! A lasting copy of the host's namespace would keep disks busy, and miss later mounts. If a new version of
+//! libcontainer reads another file of the host, add that file to the paths below.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};

@@ -1,4 +1,4 @@
-//! Removes the containers that exceed their [`Budget`](skep_model::budget::Budget), or that fill the disk (ADR 86).
+//! Removes the containers that exceed their [`Budget`](skep_model::budget::Budget), or that fill the disk.
 //!
 //! Most file systems have no quotas for directories, so the engine measures. It reads the free space often, because
 //! that is cheap, and adds up the files of each group every few seconds.

@@ -1,4 +1,4 @@
-//! The volumes whose data is a directory of the user, such as `./data` in a Compose project (ADR 64).
+//! The volumes whose data is a directory of the user, such as `./data` in a Compose project.
 //!
 //! Only the record of such a volume is in the store. If it is set aside or deleted, the files stay as they are. While
 //! it is set aside, it has no directory for data, so no transfer can overwrite the files.

@@ -1,4 +1,4 @@
-//! Keeps confined applications away from the hosts and from other owners (ADR 60).
+//! Keeps confined applications away from the hosts and from other owners.
 //!
 //! Invariant: an application has no [`reason_for_trust`] if it is confined, or if it has a service from a
 //! deployer. The store calls [`check`] for each transaction, whether a user or the leader has made it.

@@ -1,4 +1,4 @@
-//! Keeps each application's map from names to images (ADR 85).
+//! Keeps each application's map from names to images.
 //!
 //! A manager records an image once the application has built, loaded or pulled all of its content. The leader lets
 //! deployers and previews use no other image, so nodes can run and transfer the images of tasks by their digests.

@@ -1,4 +1,4 @@
-//! Gives objects their owners, and finds the objects of an owner (ADR 60).
+//! Gives objects their owners, and finds the objects of an owner.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The limits of previews: what the leader refuses, and what it asks the nodes to enforce (ADR 86).
+//! The limits of previews: what the leader refuses, and what it asks the nodes to enforce.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

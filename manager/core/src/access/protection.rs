@@ -1,4 +1,4 @@
-//! Compares the protection of routes and ports, and keeps deployers from weakening what an admin has set (ADR 98).
+//! Compares the protection of routes and ports, and keeps deployers from weakening what an admin has set.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;

@@ -1,4 +1,4 @@
-//! Stores the logins for registries, and chooses the one for an image (ADR 87).
+//! Stores the logins for registries, and chooses the one for an image.
 
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
 use skep_model::registry_login::RegistryLogin;

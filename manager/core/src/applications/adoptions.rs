@@ -1,4 +1,4 @@
-//! Moves applications from Docker to this cluster, and back (ADR 67).
+//! Moves applications from Docker to this cluster, and back.
 //!
 //! ```text
 //! Copying ▶ Stopping ▶ Finishing ▶ Starting ▶ Adopted ▶ Checking

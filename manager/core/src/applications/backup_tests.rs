@@ -1,4 +1,4 @@
-//! Tests the backups of an application: restores them into a temporary copy, and sees whether that works (ADR 65).
+//! Tests the backups of an application: restores them into a temporary copy, and sees whether that works.
 //!
 //! ```text
 //! Restoring ▶ Starting ▶ Checking, if there is a command ▶ Removing
@@ -6,8 +6,8 @@
 //!
 //! A failure leads straight to `Removing`. The result is stored in the original application on entering that phase.
 //!
-//! A preview gets its data in the same steps. It stores the result itself, and keeps the volumes (ADR 76). The copy of a
-//! rehearsal goes to `Switching` with each result, and `preparation` decides what follows (ADR 112).
+//! A preview gets its data in the same steps. It stores the result itself, and keeps the volumes. The copy of a
+//! rehearsal goes to `Switching` with each result, and `preparation` decides what follows.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Makes the writable directories of a project volumes of its application (ADR 64).
+//! Makes the writable directories of a project volumes of its application.
 //!
 //! A spec only names the volume, so the application stays confined. The user's directory is a property of the first
 //! copy, and only an admin on that node can give it.

@@ -1,4 +1,4 @@
-//! Replaces the bind mounts of a project's writable directories with mounts of volumes (ADR 64).
+//! Replaces the bind mounts of a project's writable directories with mounts of volumes.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Decides whether clearly more requests fail since a release than before it (ADR 83).
+//! Decides whether clearly more requests fail since a release than before it.
 //!
 //! The nodes only count the requests for pages that have worked at some time, so the inventions of a scanner do not
 //! appear here. The counts stay on the nodes. The store only has the finding, in

@@ -1,4 +1,4 @@
-//! Decides which commits of a repository are deployed (ADR 77).
+//! Decides which commits of a repository are deployed.
 //!
 //! The leader's daemon lists the branches, runs `skep up`, and sends the results as [`GitReport`]s. All state is in
 //! the store, so a new leader repeats the runs that the old one has not ended.

@@ -1,4 +1,4 @@
-//! Finds the services that stop working soon after their release has succeeded (ADR 47 and 83).
+//! Finds the services that stop working soon after their release has succeeded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

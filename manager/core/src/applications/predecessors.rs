@@ -1,4 +1,4 @@
-//! Finds the data that a new volume may be meant to continue with, for example after a rename (ADR 64).
+//! Finds the data that a new volume may be meant to continue with, for example after a rename.
 //!
 //! Names and paths are only evidence here. The user decides.
 

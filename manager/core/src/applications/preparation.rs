@@ -1,4 +1,4 @@
-//! Lets a release wait for a backup and a rehearsal (ADR 112).
+//! Lets a release wait for a backup and a rehearsal.
 //!
 //! ```text
 //! BackupForCopy ▶ Rehearsal ▶ Backup ▶ rollout

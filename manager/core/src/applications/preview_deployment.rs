@@ -1,4 +1,4 @@
-//! Turns the deployment of an application into that of a preview (ADR 76).
+//! Turns the deployment of an application into that of a preview.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

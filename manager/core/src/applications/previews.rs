@@ -1,4 +1,4 @@
-//! Creates previews, and removes them when they expire (ADR 76).
+//! Creates previews, and removes them when they expire.
 //!
 //! A preview is a temporary application. It exists before its first deployment, so that its builds have an owner and
 //! a budget. `preview_deployment` adapts its deployments, and `backup_tests` prepares its data.

@@ -1,4 +1,4 @@
-//! Returns an application to an earlier release, or only to its code, for a user or after a failure (ADR 98).
+//! Returns an application to an earlier release, or only to its code, for a user or after a failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Decides whether the replicas of an application share a volume, or each have their own (ADR 82).
+//! Decides whether the replicas of an application share a volume, or each have their own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

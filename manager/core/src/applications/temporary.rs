@@ -1,4 +1,4 @@
-//! Creates a temporary copy of an application that cannot affect anything else, and removes it again (ADR 65).
+//! Creates a temporary copy of an application that cannot affect anything else, and removes it again.
 //!
 //! The copy is a confined application with its own networks, secrets, configs and volumes. Its services are built
 //! from a list of harmless settings, so a setting that is added later is left out until it is listed here.

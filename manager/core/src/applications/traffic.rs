@@ -1,4 +1,4 @@
-//! Defers the changes of a release that would send traffic to something that does not work yet (ADR 99).
+//! Defers the changes of a release that would send traffic to something that does not work yet.
 //!
 //! A command first makes and checks all changes. [`defer`] then takes some of them back, and stores them in the rollout.
 //! Each time that all services work, [`advance`] makes the next ones:

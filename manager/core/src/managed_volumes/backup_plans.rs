@@ -1,4 +1,4 @@
-//! Gives each volume the plan for backups that its services ask for, unless that would shorten its history (ADR 63).
+//! Gives each volume the plan for backups that its services ask for, unless that would shorten its history.
 
 use skep_model::backup_plan::BackupPlan;
 use skep_model::managed_volume::{CopyState, VolumeCopy};

@@ -1,4 +1,4 @@
-//! Backs up, restores and deletes the volumes that one task writes to as one set (ADR 63).
+//! Backs up, restores and deletes the volumes that one task writes to as one set.
 //!
 //! A database with its files in one volume and its log in another is broken by any two backups of different times.
 

@@ -1,4 +1,4 @@
-//! Chooses the first copy of a volume that stands for a directory of a project, and says where its files are (ADR 64).
+//! Chooses the first copy of a volume that stands for a directory of a project, and says where its files are.
 
 use skep_model::managed_volume::{AdoptedDirectory, CopyState, VolumeCopy};
 use skep_model::node_path::NodePath;

@@ -1,4 +1,4 @@
-//! Records what backups and checks find in the target: damage, and the backups of other clusters (ADR 65).
+//! Records what backups and checks find in the target: damage, and the backups of other clusters.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Lets the backups of one application freeze their writers at the same moment, also across nodes (ADR 100).
+//! Lets the backups of one application freeze their writers at the same moment, also across nodes.
 //!
 //! ```text
 //! order    Wait           Freeze            Thaw

@@ -1,4 +1,4 @@
-//! Lets the restores of one application stop its services together, and switch to the new copies together (ADR 100).
+//! Lets the restores of one application stop its services together, and switch to the new copies together.
 //!
 //! Otherwise, the application would run on restored files and the present database for a while, and keep those writes in only
 //! one of them.

@@ -1,4 +1,4 @@
-//! Keeps a failover from losing writes that it need not lose (ADR 100).
+//! Keeps a failover from losing writes that it need not lose.
 //!
 //! A node that shuts down sends its last writes to the standby copy. If those are missing there, a failover waits for a node
 //! that is likely to return.

@@ -1,4 +1,4 @@
-//! Records what moves, backups and updates of standby copies have found out about volumes, and explains it (ADR 66).
+//! Records what moves, backups and updates of standby copies have found out about volumes, and explains it.
 
 use skep_model::managed_volume::{COMPARISON_INTERVAL, Difference};
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};

@@ -1,4 +1,4 @@
-//! Chooses the manager through which a worker reaches S3, so that workers never get the credentials (ADR 65).
+//! Chooses the manager through which a worker reaches S3, so that workers never get the credentials.
 
 use skep_model::backup::Location;
 use skep_model::{Node, NodeId, NodeState, VolumeOperation};

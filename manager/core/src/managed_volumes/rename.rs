@@ -1,4 +1,4 @@
-//! Renames a volume with its copies and backups (ADR 64).
+//! Renames a volume with its copies and backups.
 //!
 //! The copies keep their IDs, so each node only renames a directory once the tasks have stopped. All specs get the
 //! new name: a rollback must not start a service on an empty volume with the old one.

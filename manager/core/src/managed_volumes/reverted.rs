@@ -1,4 +1,4 @@
-//! Notices copies whose disk has returned to an earlier state, such as a provider's snapshot (ADR 63).
+//! Notices copies whose disk has returned to an earlier state, such as a provider's snapshot.
 //!
 //! Nothing runs on such a current copy, and nothing is copied from it, until the user has chosen between it, another
 //! copy and a backup. The same holds for a user's directory that was deleted or replaced.

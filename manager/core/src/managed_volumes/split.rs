@@ -1,4 +1,4 @@
-//! Explains how to join the copies of a volume that should have only one (ADR 82).
+//! Explains how to join the copies of a volume that should have only one.
 //!
 //! Each copy may have data that the others lack, so only the user can choose.
 

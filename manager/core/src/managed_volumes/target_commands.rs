@@ -1,4 +1,4 @@
-//! The commands that decide which backups in the target are this cluster's, and who writes to it (ADR 65).
+//! The commands that decide which backups in the target are this cluster's, and who writes to it.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Fills the volumes of a temporary application from the backups of the original, and deletes them again (ADR 65).
+//! Fills the volumes of a temporary application from the backups of the original, and deletes them again.
 //!
 //! Invariant: nothing here changes a volume that existed before, or that has another owner.
 

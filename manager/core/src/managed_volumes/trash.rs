@@ -1,4 +1,4 @@
-//! Keeps the copies that were removed or replaced for a week, and finds them again (ADR 63).
+//! Keeps the copies that were removed or replaced for a week, and finds them again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

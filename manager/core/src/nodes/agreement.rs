@@ -1,4 +1,4 @@
-//! Decides from the managers' hashes whose state is in doubt (ADR 96). It changes no manager's state or role.
+//! Decides from the managers' hashes whose state is in doubt. It changes no manager's state or role.
 
 use std::collections::{BTreeMap, BTreeSet};
 

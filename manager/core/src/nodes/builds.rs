@@ -1,4 +1,4 @@
-//! Chooses the node that builds the images of an application (ADR 75).
+//! Chooses the node that builds the images of an application.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Empties a node for `skep node drain` and `skep node rm` (ADR 97).
+//! Empties a node for `skep node drain` and `skep node rm`.
 //!
 //! A drain first moves the node's volumes, if it was asked to. Rolling updates then replace the tasks that can run on
 //! other nodes. Only when those work does the node get the availability `drain`, which stops its remaining tasks. If an

@@ -1,9 +1,9 @@
-//! Reboots nodes one at a time, without costing the cluster its quorum or its services (ADR 72).
+//! Reboots nodes one at a time, without costing the cluster its quorum or its services.
 //!
 //! Each node has its part of the series in [`Node::reboot`], so the series outlives the client and the leader. The
 //! phases are listed in [`MaintenancePhase`]. `commands` starts and cancels a series, and `steps` takes it forward.
 //!
-//! An upgrade is a series in which only the daemons restart (ADR 89). Its nodes keep their tasks and their visitors:
+//! An upgrade is a series in which only the daemons restart. Its nodes keep their tasks and their visitors:
 //!
 //! ```text
 //! Queued ▶ Checking ▶ Running ▶ Recovering ▶ Done

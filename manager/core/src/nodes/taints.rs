@@ -1,4 +1,4 @@
-//! Decides which work a node loses because of its conditions (ADR 91).
+//! Decides which work a node loses because of its conditions.
 //!
 //! The cure must not be worse than the fault: a fault of most nodes restricts none of them, and the last address and
 //! the last task of a service stay in use.

@@ -1,4 +1,4 @@
-//! Decides which host may act as a node, and when the node's key changes (ADR 95).
+//! Decides which host may act as a node, and when the node's key changes.
 //!
 //! A renewal has two steps. The CA signs a key of the next generation, which is valid next to the current key. The node
 //! saves the new key and reports it, and only that report replaces the current key.

@@ -1,4 +1,4 @@
-//! Manages the receivers of alerts, and decides which messages they get (ADR 54).
+//! Manages the receivers of alerts, and decides which messages they get.
 
 mod plan;
 

@@ -1,4 +1,4 @@
-//! The timeline of a cluster (ADR 74).
+//! The timeline of a cluster.
 //!
 //! Each manager turns each commit into the same events, and keeps them outside of Raft. [`fold`] joins their
 //! lists. The order of events says nothing about causes, so no problem is explained by them.

@@ -1,4 +1,4 @@
-//! Finds the data that would lose its mount, or get a second writer (ADR 82).
+//! Finds the data that would lose its mount, or get a second writer.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Finds the values that a release would lose, or take from another environment (ADR 84).
+//! Finds the values that a release would lose, or take from another environment.
 
 use std::collections::BTreeSet;
 

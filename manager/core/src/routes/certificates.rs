@@ -1,4 +1,4 @@
-//! Decides when to obtain and renew the certificates of routes (ADR 50).
+//! Decides when to obtain and renew the certificates of routes.
 //!
 //! Each host name has a stored [`Certificate`](skep_model::Certificate) with the progress of its order.
 //!

@@ -1,4 +1,4 @@
-//! Keeps the DNS records of routes pointing at the nodes whose proxy works (ADR 70).
+//! Keeps the DNS records of routes pointing at the nodes whose proxy works.
 //!
 //! Without a provider, the leader only resolves the names, so that it can tell which nodes they depend on.
 //!

@@ -1,4 +1,4 @@
-//! Chooses the node that holds the floating address (ADR 71).
+//! Chooses the node that holds the floating address.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;

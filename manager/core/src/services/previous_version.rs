@@ -1,4 +1,4 @@
-//! Checks the spec to which `service rollback` and the failure action `rollback` return (ADR 98).
+//! Checks the spec to which `service rollback` and the failure action `rollback` return.
 
 use std::sync::Arc;
 

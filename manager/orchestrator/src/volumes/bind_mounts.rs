@@ -1,4 +1,4 @@
-//! Finds the nodes on which bind mounts keep services (ADR 64).
+//! Finds the nodes on which bind mounts keep services.
 //!
 //! The cluster cannot move the files of a bind mount, so the replica stays with them. With placement constraints, a
 //! user says which nodes have the files, for example on a network share.

@@ -1,4 +1,4 @@
-//! Lets the managers compare their state regularly, and soon after one has joined or returned (ADR 96).
+//! Lets the managers compare their state regularly, and soon after one has joined or returned.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

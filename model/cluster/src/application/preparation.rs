@@ -1,4 +1,4 @@
-//! The backup and the rehearsal that come before a release, and the patches that the cluster deploys by itself (ADR 112).
+//! The backup and the rehearsal that come before a release, and the patches that the cluster deploys by itself.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The code of a service: the settings that describe its program, as opposed to its data and who has access (ADR 98).
+//! The code of a service: the settings that describe its program, as opposed to its data and who has access.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Finds the directories of a project that become volumes: those that services write to, such as `./data` (ADR 64).
+//! Finds the directories of a project that become volumes: those that services write to, such as `./data`.
 //!
 //! The specs keep their bind mounts. The leader replaces them, because it knows where the data is.
 

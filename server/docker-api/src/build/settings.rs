@@ -1,4 +1,4 @@
-//! The limits and the node for the build of an application, and the endpoints of `skep settings` (ADR 75).
+//! The limits and the node for the build of an application, and the endpoints of `skep settings`.
 
 use std::sync::Arc;
 

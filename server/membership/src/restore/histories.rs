@@ -1,4 +1,4 @@
-//! Finds the clusters that have backups in a repository, and chooses the one to restore (ADR 65).
+//! Finds the clusters that have backups in a repository, and chooses the one to restore.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Removes the images of applications once their last release is gone (ADR 85).
+//! Removes the images of applications once their last release is gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
