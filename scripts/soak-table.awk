@@ -13,7 +13,6 @@ function note(label, list) {
 # The record: the last line of a step counts.
 NR == FNR {
     key = $1 " " $2
-    is_repeated[key] = result[key] == "failed"
     commit[key] = $3; date[key] = $4; result[key] = $5; seconds[key] = $6
     next
 }
@@ -29,7 +28,6 @@ NR == FNR {
     if (result[$0] == "failed") failed[part] = add(failed[part], $2)
     if (result[$0] == "skipped") skipped[part] = add(skipped[part], $2)
     if (result[$0] == "passed") passed[part]++
-    if (result[$0] == "passed" && is_repeated[$0]) repeated[part] = add(repeated[part], $2)
 }
 
 END {
@@ -41,7 +39,7 @@ END {
             printf "| `%s` | not run | | | |\n", part
             continue
         }
-        notes = note("**failed**", failed[part]) note("skipped", skipped[part]) note("passed after a failure", repeated[part])
+        notes = note("**failed**", failed[part]) note("skipped", skipped[part])
         printf "| `%s` | %d of %d passed%s | %s | %s | %.0f |\n", part, passed[part], steps[part], notes, commits[part],
             last_date[part], minutes[part]
     }
