@@ -58,7 +58,9 @@ impl Filter {
     pub(crate) fn find(&self, text: &[u8]) -> Vec<usize> {
         let is_empty = self.patterns.is_empty() && self.conditions.is_empty();
         let plain = if is_empty { Cow::Borrowed(text) } else { without_colours(text) };
-        let text = &*if is_empty { Cow::Borrowed(text) } else { as_utf8(&plain) };
+        // Not even `.` would match a byte that is not valid UTF-8.
+        let valid = (!is_empty).then(|| String::from_utf8_lossy(&plain));
+        let text = valid.as_deref().map_or(text, str::as_bytes);
         let mut found = Vec::new();
         // The start and the number of the last line that was checked. Lines are only counted up to a candidate.
         let (mut counted, mut number) = (0, 0);
@@ -86,19 +88,6 @@ impl Filter {
         self.patterns.iter().all(|pattern| pattern.is_match(line))
             && self.conditions.iter().all(|condition| condition.is_true(line))
     }
-}
-
-/// Reads each byte that is not valid UTF-8 as a character of Latin-1 (ISO 8859-1). Not even `.` would match such a byte.
-fn as_utf8(text: &[u8]) -> Cow<'_, [u8]> {
-    if str::from_utf8(text).is_ok() {
-        return Cow::Borrowed(text);
-    }
-    let mut converted = String::with_capacity(text.len());
-    for chunk in text.utf8_chunks() {
-        converted.push_str(chunk.valid());
-        converted.extend(chunk.invalid().iter().copied().map(char::from));
-    }
-    Cow::Owned(converted.into_bytes())
 }
 
 /// Removes colour codes and other control sequences for terminals (ECMA-48, section 5.4).
@@ -174,9 +163,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_match_lines_in_latin_1() {
+    fn patterns_match_lines_that_are_not_utf_8() {
         let text = b"ok\nlogin of M\xfcller failed\nlogin of M\xc3\xbcller failed\n";
-        for pattern in ["login.*failed", "M\u{fc}ller", r"M\w+ failed"] {
+        for pattern in ["login.*failed", "M.ller"] {
             assert_eq!(Filter::new(&[pattern.to_owned()], &[]).unwrap().find(text), [1, 2], "{pattern}");
         }
     }
