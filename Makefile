@@ -77,7 +77,8 @@ demo-shell: ## Open a shell on the first of three simulated hosts, for the tutor
 	@scripts/demo shell
 
 docs: ## Build the documentation as a site, and check its links: target/docs/book
-	@scripts/bootstrap docs
+	@scripts/bootstrap build && scripts/bootstrap docs
+	SKEP_UPDATE_DOCS=1 cargo test --locked --package skep --bin skep help::reference
 	@scripts/docs
 
 check: format ## Run lints, and the unit tests that a change affects (needs no root)

@@ -1,4 +1,4 @@
-//! Generates the pages in `docs/reference/commands` from the help, and fails if they are out of date.
+//! Generates the pages in `docs/reference/commands` from the help, for `make docs`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -10,7 +10,7 @@ use clap::CommandFactory as _;
 use super::{Extent, MAIN_GROUPS, OTHER_GROUPS, with_help};
 use crate::Cli;
 
-const NOTICE: &str = "<!-- Generated from --help by: SKEP_UPDATE_DOCS=1 cargo test -p skep reference -->\n\n";
+const NOTICE: &str = "<!-- Generated from --help by: make docs -->\n\n";
 const INTRODUCTION: &str = "# Commands
 
 All commands follow [a few rules](../command-rules.md).
@@ -59,11 +59,11 @@ fn describe(command: &clap::Command, file: &str, page: &mut String, seen: &mut B
     children.into_iter().for_each(|child| describe(child, file, page, seen));
 }
 
-fn check_file(path: &Path, text: &str) {
+fn write_page(path: &Path, text: &str) {
     if std::env::var_os("SKEP_UPDATE_DOCS").is_some() {
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, text).unwrap();
     }
-    assert!(fs::read_to_string(path).unwrap() == text, "update {} with SKEP_UPDATE_DOCS=1", path.display());
 }
 
 #[test]
@@ -83,14 +83,14 @@ fn reference_has_the_help_of_all_commands() {
             describe(skep.find_subcommand(name).unwrap(), &file, &mut page, &mut seen);
             links.push(format!("[{name}]({file}#skep-{name})"));
         }
-        check_file(&docs.join("reference/commands").join(&file), &page);
+        write_page(&docs.join("reference/commands").join(&file), &page);
         writeln!(index, "| [{title}]({file}) | {} |", links.join(", ")).unwrap();
         writeln!(navigation, "  - [{title}](reference/commands/{file})").unwrap();
     }
     let help = help_of(&skep);
     let (_, options) = help.split_once("\nOptions:\n").unwrap();
     writeln!(index, "\n## Global options\n\nThese come before the command.\n\n```text\n{options}```").unwrap();
-    check_file(&docs.join("reference/commands/README.md"), &index);
+    write_page(&docs.join("reference/commands/README.md"), &index);
 
     let summary = fs::read_to_string(docs.join("SUMMARY.md")).unwrap();
     assert!(summary.contains(&navigation), "SUMMARY.md must list these pages:\n{navigation}");
