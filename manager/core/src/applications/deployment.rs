@@ -62,89 +62,152 @@ pub(crate) fn deploy(
         true => crate::applications::preview_deployment::find(tables, name)?,
         false => ensure_application(draft, name)?,
     };
-    let owner = application.owner();
-    rights.require(tables, owner, &format!("application {name}"))?;
+    rights.require(tables, application.owner(), &format!("application {name}"))?;
     let adapted = crate::applications::preview_deployment::adapt(tables, &application, deployment, notes)?;
     let deployment = adapted.as_ref().unwrap_or(deployment);
-    if deployment.trust && application.trust != Trust::Trusted {
-        draft.put(Application { trust: Trust::Trusted, ..Application::clone(&application) })?;
+    let mut phases = Phases { draft, rights, application: &application, deployment, notes };
+
+    phases.prepare_application()?;
+    let spec = phases.resolve_spec(principal)?;
+    let (kept, watched) = phases.change_services(&spec)?;
+    phases.give_volumes_their_data(&spec, &kept)?;
+    remember_project(phases.draft, &application, deployment, rights.author())?;
+    let next = phases.assess_risks(&spec);
+    phases.release(id, &spec, next, watched, &kept)
+}
+
+/// The state of [`deploy`]. Its methods are the phases, in their order.
+struct Phases<'a, 'd> {
+    draft: &'a mut Draft<'d>,
+    rights: &'a Rights,
+    /// The version before the deployment.
+    application: &'a Application,
+    deployment: &'a Deployment,
+    notes: &'a mut Notes,
+}
+
+impl Phases<'_, '_> {
+    fn prepare_application(&mut self) -> Result<(), ControlError> {
+        let Self { ref mut draft, application, deployment, ref mut notes, .. } = *self;
+        if deployment.trust && application.trust != Trust::Trusted {
+            draft.put(Application { trust: Trust::Trusted, ..application.clone() })?;
+        }
+        if let Some(removal) = application.removal.as_ref().filter(|removal| !removal.volumes.is_empty()) {
+            let volumes = Vec::from_iter(removal.volumes.iter().cloned()).join(", ");
+            notes.warnings.push(format!(
+                "this cancels a 'skep down --volumes' that has not ended, so these volumes keep their data: {volumes}"
+            ));
+        }
+        Ok(())
     }
 
-    if let Some(removal) = application.removal.as_ref().filter(|removal| !removal.volumes.is_empty()) {
-        let volumes = Vec::from_iter(removal.volumes.iter().cloned()).join(", ");
-        notes.warnings.push(format!(
-            "this cancels a 'skep down --volumes' that has not ended, so these volumes keep their data: {volumes}"
-        ));
-    }
-
-    // Change the services.
-    let mut spec = request::complete(tables, &application, deployment, rights, notes)?;
-    sharing::separate(tables, deployment, &mut spec);
-    owned_images::record(draft, application.id, &deployment.images)?;
-    if rights.author() == Author::Admin {
-        for service in &spec.services {
-            access::grant_names(draft, owner, &service.spec)?;
-            if service.build_digest.is_some() {
-                access::grant_image(draft, owner, &service.spec.task_template.container.image)?;
+    /// Returns the selected services with all choices made, and stores the images, secrets and configs that they use.
+    fn resolve_spec(&mut self, principal: Principal) -> Result<ApplicationSpec, ControlError> {
+        let Self { ref mut draft, rights, application, deployment, ref mut notes } = *self;
+        let (tables, owner) = (draft.base(), application.owner());
+        let mut spec = request::complete(tables, application, deployment, rights, notes)?;
+        sharing::separate(tables, deployment, &mut spec);
+        owned_images::record(draft, application.id, &deployment.images)?;
+        if rights.author() == Author::Admin {
+            for service in &spec.services {
+                access::grant_names(draft, owner, &service.spec)?;
+                if service.build_digest.is_some() {
+                    access::grant_image(draft, owner, &service.spec.task_template.container.image)?;
+                }
             }
         }
+        versions::resolve_all(draft, owner, rights.author(), &mut spec, &deployment.secrets, &deployment.configs)?;
+        record_authors(tables, application, principal, &mut spec);
+        Ok(spec)
     }
-    versions::resolve_all(draft, owner, rights.author(), &mut spec, &deployment.secrets, &deployment.configs)?;
-    record_authors(tables, &application, principal, &mut spec);
-    let removed = orphans_to_remove(tables, &application, deployment, notes);
-    let kept = predecessors::resolve(draft, &application, deployment, &spec, rights.author(), notes)?;
-    let mut watched = services::apply(draft, &application, &spec, &removed, Direction::Forward)?;
-    for network in internal_networks::switched(draft, owner) {
-        let change = if network.spec.internal { "becomes internal" } else { "is no longer internal" };
-        notes.files.push(format!("Network {} {change}, so its services get new tasks.", network.spec.name));
-    }
-    let ends_confinement =
-        deployment.trust || (application.trust == Trust::Trusted && deployers(tables, owner).next().is_some());
-    for name in spec.services.iter().map(|service| &service.spec.name) {
-        let found = draft.tables().services.by_name(name).filter(|service| !service.spec.mode.is_job());
-        let Some(service) = found.cloned() else { continue };
-        let is_forced = deployment.force_recreate.contains(name) && tables.services.contains(service.id);
-        let needs_restart = is_forced || ends_confinement && has_confined_tasks(tables, &service);
-        if needs_restart && !services::gets_new_tasks(draft, &service) {
-            services::recreate(draft, &service)?;
-            watched.insert(name.clone());
+
+    /// Returns the data that the services continue with, and the names of the services that get new tasks.
+    fn change_services(
+        &mut self,
+        spec: &ApplicationSpec,
+    ) -> Result<(predecessors::KeptData, BTreeSet<String>), ControlError> {
+        let Self { ref mut draft, rights, application, deployment, ref mut notes } = *self;
+        let (tables, owner) = (draft.base(), application.owner());
+        let removed = orphans_to_remove(tables, application, deployment, notes);
+        let kept = predecessors::resolve(draft, application, deployment, spec, rights.author(), notes)?;
+        let mut watched = services::apply(draft, application, spec, &removed, Direction::Forward)?;
+        for network in internal_networks::switched(draft, owner) {
+            let change = if network.spec.internal { "becomes internal" } else { "is no longer internal" };
+            notes.files.push(format!("Network {} {change}, so its services get new tasks.", network.spec.name));
         }
-    }
-    watched.extend(services::restart_dependents(draft, owner)?);
-    services::check_orphans(tables, draft.tables(), &application, &spec)?;
 
-    // Give the new volumes their data.
-    kept.directories.iter().try_for_each(|(volume, place)| directories::adopt(draft, volume, place))?;
-    directories::settle(draft, &application, deployment, notes)?;
-    sharing::settle(draft, &application, deployment, &spec, rights.author(), notes)?;
-    notes.warnings.extend(sharing::simultaneous_restarts(tables, draft.tables(), &spec));
-
-    if deployment.follows_compose {
-        host_names::keep(draft, application.id)?;
-        host_names::follow_data(draft, application.id, &kept.renamed)?;
-    }
-    remember_project(draft, &application, deployment, rights.author())?;
-
-    let running = services::running_spec(tables, &application);
-    let next = services::snapshot(draft.tables(), &application, &[&spec, &running]);
-    notes.risks = find_risks(draft, &application, deployment, &running, &next);
-    if !notes.questions.is_empty() {
-        // The answers decide which data the services get.
-        notes.risks.retain(|risk| risk.kind != RiskKind::LostMount);
+        let ends_confinement =
+            deployment.trust || (application.trust == Trust::Trusted && deployers(tables, owner).next().is_some());
+        for name in spec.services.iter().map(|service| &service.spec.name) {
+            let found = draft.tables().services.by_name(name).filter(|service| !service.spec.mode.is_job());
+            let Some(service) = found.cloned() else { continue };
+            let is_forced = deployment.force_recreate.contains(name) && tables.services.contains(service.id);
+            let needs_restart = is_forced || ends_confinement && has_confined_tasks(tables, &service);
+            if needs_restart && !services::gets_new_tasks(draft, &service) {
+                services::recreate(draft, &service)?;
+                watched.insert(name.clone());
+            }
+        }
+        watched.extend(services::restart_dependents(draft, owner)?);
+        services::check_orphans(tables, draft.tables(), application, spec)?;
+        Ok((kept, watched))
     }
 
-    if let Some(number) = repeated_held_release(draft, &application, deployment, &next) {
-        notes.held_release = Some(number);
-        *draft = Draft::new(tables, draft.now());
-        return Ok(());
+    fn give_volumes_their_data(
+        &mut self,
+        spec: &ApplicationSpec,
+        kept: &predecessors::KeptData,
+    ) -> Result<(), ControlError> {
+        let Self { ref mut draft, rights, application, deployment, ref mut notes } = *self;
+        let tables = draft.base();
+        kept.directories.iter().try_for_each(|(volume, place)| directories::adopt(draft, volume, place))?;
+        directories::settle(draft, application, deployment, notes)?;
+        sharing::settle(draft, application, deployment, spec, rights.author(), notes)?;
+        notes.warnings.extend(sharing::simultaneous_restarts(tables, draft.tables(), spec));
+
+        if deployment.follows_compose {
+            host_names::keep(draft, application.id)?;
+            host_names::follow_data(draft, application.id, &kept.renamed)?;
+        }
+        Ok(())
     }
 
-    // The release copies its fallback from the state before the renames, so these come last.
-    let risks = notes.risks.clone();
-    let new = NewRelease { id, spec: next, reason: ReleaseReason::Deployment, services: watched, risks };
-    release_changes(draft, &application, deployment, &spec, new)?;
-    skip_unselected_dependencies(draft, deployment)?;
-    kept.renamed.iter().try_for_each(|(old, new)| rename::update_specs(draft, old, new))
+    /// Notes the risks of the changes. Returns the spec of the whole application after them.
+    fn assess_risks(&mut self, spec: &ApplicationSpec) -> ApplicationSpec {
+        let Self { ref draft, application, deployment, ref mut notes, .. } = *self;
+        let running = services::running_spec(draft.base(), application);
+        let next = services::snapshot(draft.tables(), application, &[spec, &running]);
+        notes.risks = find_risks(draft, application, deployment, &running, &next);
+        if !notes.questions.is_empty() {
+            // The answers decide which data the services get.
+            notes.risks.retain(|risk| risk.kind != RiskKind::LostMount);
+        }
+        next
+    }
+
+    /// Creates the release `id` of `next`, whose rollout waits for the services in `watched`.
+    fn release(
+        self,
+        id: ReleaseId,
+        spec: &ApplicationSpec,
+        next: ApplicationSpec,
+        watched: BTreeSet<String>,
+        kept: &predecessors::KeptData,
+    ) -> Result<(), ControlError> {
+        let Self { draft, application, deployment, notes, .. } = self;
+        if let Some(number) = repeated_held_release(draft, application, deployment, &next) {
+            notes.held_release = Some(number);
+            *draft = Draft::new(draft.base(), draft.now());
+            return Ok(());
+        }
+
+        // The release copies its fallback from the state before the renames, so these come last.
+        let risks = notes.risks.clone();
+        let new = NewRelease { id, spec: next, reason: ReleaseReason::Deployment, services: watched, risks };
+        release_changes(draft, application, deployment, spec, new)?;
+        skip_unselected_dependencies(draft, deployment)?;
+        kept.renamed.iter().try_for_each(|(old, new)| rename::update_specs(draft, old, new))
+    }
 }
 
 /// Returns the number of the release that waits for its backup or its rehearsal, if the user only wants to watch it.
