@@ -34,7 +34,6 @@ use skep_model::user::Role;
 
 use crate::caller::{Caller, Identity};
 use crate::json::{JsonText as _, ParsedBody, unreadable_body};
-pub(crate) use crate::state::execs::ExecOwners;
 use crate::{ApiError, BODY_LEN_MAX, State};
 
 /// The ends of the paths whose subject is in the body.

@@ -1,7 +1,7 @@
 //! The daemon's state that request handlers share.
 
 mod build_queue;
-pub(crate) mod execs;
+mod execs;
 pub(crate) mod images;
 pub(crate) mod links;
 
@@ -24,9 +24,8 @@ use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::access::ExecOwners;
 use crate::caller::Caller;
-use crate::state::execs::RemoteExecs;
+use crate::state::execs::{ExecOwners, RemoteExecs};
 use crate::state::images::{PendingImageWarnings, ResolvedPlatforms};
 use crate::state::links::Links;
 
