@@ -768,9 +768,7 @@ fn fill(
         Command::SetDashboardRoute { route } => routes::set_dashboard(tables, tx, route.map(|route| *route)),
         Command::RetryCertificate { host } => certificates::retry(tables, tx, &host),
         Command::Alerts { command } => alerts::execute(tables, tx, new, command),
-        Command::Rebalance => {
-            Ok(rebalance::start(tables, tx, new).map_or(Outcome::Done, |id| Outcome::Created(id.to_string())))
-        }
+        Command::Rebalance => Ok(rebalance::start(tables, tx, new).map_or(Outcome::Done, Outcome::created)),
         Command::Autoscale { loads } => Ok(autoscaling::scale(tables, tx, &loads)),
         Command::EndLogHandover { id, error } => Ok(node::end_log_handover(tables, tx, id, error)),
         Command::ReportTraffic { routes } => Ok(route_errors::observe(tables, tx, &routes)),

@@ -10,3 +10,9 @@ pub enum Outcome {
     /// The id of the created object.
     Created(String),
 }
+
+impl Outcome {
+    pub(crate) fn created(id: impl ToString) -> Self {
+        Self::Created(id.to_string())
+    }
+}
