@@ -228,7 +228,8 @@ impl BuildPlan {
         }
     }
 
-    /// Returns the base of the running release, if a patch has pulled it. The ID alone gives no right to an image.
+    /// Returns the base of the running release, if a patch has pulled it. A deployer can forge the ID of a base,
+    /// so the pull must be in this client's own cache.
     pub(super) fn patched_base(&self, name: &str, platform: Option<&Platform>) -> Option<Image> {
         let tag = skep_images::normalize(name);
         let bases = self.options.deployed_bases.iter().filter(|base| skep_images::normalize(&base.tag) == tag);

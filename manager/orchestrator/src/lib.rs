@@ -1,8 +1,8 @@
 //! Decides which tasks each service should have, and on which nodes they run.
 //!
 //! A *slot* is the place of one replica, such as `web.2`. When its task ends, or must change, the slot gets a new
-//! task, which may take over the old one's container (`containers`). A *plan* compares services with their tasks, and returns one transaction with the necessary
-//! changes:
+//! task, which may take over the old one's container (`containers`). A *plan* compares services with their tasks, and
+//! returns one transaction with the necessary changes:
 //!
 //! 1. `scope` selects the services that may need a change.
 //! 2. `reconcile` runs the steps for each of these services: `service_plan` chooses the slots and stops surplus tasks,

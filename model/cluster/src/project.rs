@@ -174,7 +174,7 @@ impl Mount {
         self.kind == MountKind::Bind && !is_system_path(Path::new(&self.source))
     }
 
-    /// Returns whether this is a read-only bind mount of such files, such as `./nginx.conf:ro`.
+    /// Returns whether this is a read-only bind mount of files that other hosts may not have, such as `./nginx.conf:ro`.
     #[must_use]
     pub fn reads_host_files(&self) -> bool {
         self.binds_host_files() && self.read_only && !self.binds_daemon_socket()

@@ -1,4 +1,4 @@
-//! Finds the owner of a volume, which is also that of the volumes of its further replicas.
+//! Finds the owner of a volume. The volumes of all replicas, such as `data` and `data.2`, have the same owner.
 
 use std::sync::Arc;
 

@@ -154,7 +154,7 @@ fn check_mount(tables: &Tables, own: Owner, mount: &Mount) -> Result<(), String>
     match mount.kind {
         MountKind::Tmpfs | MountKind::Image => Ok(()),
         MountKind::Bind if mount.binds_time_zone() => Ok(()),
-        // Only the leader fills such a copy, and only a trusted original has the mount.
+        // The copy of a rehearsal gets this mount from its original, which must be trusted to have it.
         MountKind::Bind if mount.reads_host_files() && tables.application(own).is_some_and(|it| it.is_rehearsal()) => {
             Ok(())
         }
