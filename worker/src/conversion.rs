@@ -282,19 +282,6 @@ pub(crate) fn ensure_bind_source(mount: &Mount) -> Result<(), String> {
         .map_err(|error| format!("cannot create bind source path {}: {error}", mount.source))
 }
 
-/// Fails if a confined task could reach a program of the host through a read-only bind mount.
-pub(crate) async fn check_bind_source(task: &Task, mount: &Mount) -> Result<(), String> {
-    if !task.is_confined || !mount.reads_host_files() {
-        return Ok(());
-    }
-    let source = PathBuf::from(&mount.source);
-    let check = tokio::task::spawn_blocking(move || skep_host_files::disk::has_only_plain_files(&source));
-    if check.await.expect("reading a directory does not panic") {
-        return Ok(());
-    }
-    Err(format!("cannot mount {} in isolation: it has a socket, a pipe or a device", mount.source))
-}
-
 /// Returns the log in the archive `dir` that keeps the output of a task.
 ///
 /// A one-off container has none: its output is for its client, and may be a dump of a database.

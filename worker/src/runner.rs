@@ -28,7 +28,7 @@ use tokio::sync::{OwnedMutexGuard, watch};
 
 use crate::assignments::SecretAndConfigStore;
 use crate::conversion::{
-    SERVICE_ID_LABEL, check_bind_source, check_volumes, container_config, ensure_bind_source, log_destination,
+    SERVICE_ID_LABEL, check_volumes, container_config, ensure_bind_source, log_destination,
 };
 use crate::copies::CopyKeeper;
 use crate::exits::TaskExits;
@@ -429,7 +429,6 @@ impl TaskRunner {
         }
         for mount in &self.expanded_spec()?.mounts {
             ensure_bind_source(mount)?;
-            check_bind_source(&self.task, mount).await?;
         }
         let containers = self.engine.containers();
         let created =

@@ -289,9 +289,15 @@ secrets: {word: {file: word}}",
     // The kernel kills the copy first, and a new value of a secret does not wait for it.
     shell.ok("V=3 skep up --rehearse --detach");
     shell.awaits("skep exec $(skep ps -q --filter name=shop-test) cat /proc/self/oom_score_adj", "900");
+    // A pipe that appears while the copy runs does not lead to its reader on the host.
+    shell.ok("mkfifo -m 666 conf/pipe; exec 3<>conf/pipe
+        skep exec $(skep ps -q --filter name=shop-test) sh -ec 'exec 4<>/conf/pipe; echo copy >&4'
+        skep exec web sh -c 'echo production >/conf/pipe'
+        read -r first <&3; test $first = production");
     shell.ok("echo two | skep secret rotate shop_word -");
     shell.prints("skep releases", "replaced");
     shell.prints("skep exec web cat /run/secrets/word", "two");
 
-    shell.fails("mkfifo conf/pipe; V=4 skep up --rehearse", "it has a socket, a pipe or a device");
+    shell.ok("sed -i \"s|'./conf:/conf:ro'|&, './conf/pipe:/pipe:ro'|\" compose.yaml");
+    shell.fails("V=4 skep up --rehearse", "it is a socket, a pipe or a device");
 }

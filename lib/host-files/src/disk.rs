@@ -138,18 +138,6 @@ fn sum(top: &Path, size: fn(&fs::Metadata) -> u64) -> Total {
     Total { bytes, is_too_deep: !is_complete }
 }
 
-/// Returns whether a file or a tree has no socket, pipe or device. A read-only mount does not prevent writes to these.
-#[must_use]
-pub fn has_only_plain_files(top: &Path) -> bool {
-    let is_plain = |meta: &fs::Metadata| meta.is_file() || meta.is_dir() || meta.is_symlink();
-    let mut all_plain = fs::metadata(top).ok().is_none_or(|meta| is_plain(&meta));
-    let is_complete = walk(top, |meta| {
-        all_plain &= is_plain(meta);
-        all_plain
-    });
-    all_plain && is_complete
-}
-
 /// Visits the entries of a tree, and a file with several hard links once. `visit` returns whether to enter a directory.
 /// Returns false if the tree is too deep.
 fn walk(top: &Path, mut visit: impl FnMut(&fs::Metadata) -> bool) -> bool {

@@ -4,7 +4,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
@@ -125,6 +125,32 @@ impl ContainerDirs {
         }
         let opened = format!("/proc/self/fd/{}", opened.as_raw_fd());
         mount(Some(opened.as_str()), &mount_dir, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)?;
+        Ok(mount_dir)
+    }
+
+    /// Mounts a file or a directory of the host at `mount_dir/name`, so that it leads to no program of the host, and
+    /// returns that path.
+    ///
+    /// A read-only bind mount is not enough, because it allows connections to sockets and writes to pipes. Overlayfs gives
+    /// each socket and pipe an inode of its own, also one that appears later. It does not show the mounts below `path`.
+    pub(crate) fn expose_only_contents(&self, name: &str, path: &Path) -> io::Result<PathBuf> {
+        let opened = fs::File::options().read(true).custom_flags(libc::O_PATH).open(path)?;
+        let kind = opened.metadata()?.file_type();
+        if kind.is_file() {
+            return self.expose_open_file(name, &opened);
+        }
+        if !kind.is_dir() {
+            return Err(io::Error::other("it is a socket, a pipe or a device"));
+        }
+
+        let mount_dir = self.mount_dir.join(name);
+        unmount(&mount_dir)?;
+        fs::create_dir_all(&mount_dir)?;
+        // Without a writable layer, overlayfs needs two others. The empty mount point serves as the second one.
+        let empty = fs::File::open(&mount_dir)?;
+        let layers = format!("lowerdir=/proc/self/fd/{}:/proc/self/fd/{}", opened.as_raw_fd(), empty.as_raw_fd());
+        let flags = MsFlags::MS_RDONLY | MsFlags::MS_NODEV | MsFlags::MS_NOSUID;
+        mount(Some("overlay"), &mount_dir, Some("overlay"), flags, Some(layers.as_str()))?;
         Ok(mount_dir)
     }
 

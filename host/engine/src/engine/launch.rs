@@ -127,7 +127,7 @@ impl Launcher {
             };
             let mut config = ContainerConfig::clone(&config);
             self.config.defaults.apply_at_start(&mut config);
-            self.expose_cluster_volumes(&container.dirs, &mut config)?;
+            self.expose_bind_sources(&container.dirs, &mut config)?;
             self.stand_in_for_docker(&mut config);
             let addresses = endpoints.first().map_or_else(|| vec![address.into()], Endpoint::addresses);
             move || prepare(&container, &config, &layers, &addresses, external)
@@ -270,17 +270,23 @@ impl Launcher {
         }
     }
 
-    /// Makes cluster volumes accessible to a container with a user namespace mapping. Their
-    /// original mount points are in a directory that only the host's root can enter, so this
-    /// bind-mounts them elsewhere and updates the paths in `config`.
-    fn expose_cluster_volumes(&self, dirs: &ContainerDirs, config: &mut ContainerConfig) -> io::Result<()> {
-        let volumes = self.config.cluster_volumes_dir();
+    /// Mounts the sources that the container must not bind directly somewhere else, and updates their paths in `config`.
+    fn expose_bind_sources(&self, dirs: &ContainerDirs, config: &mut ContainerConfig) -> io::Result<()> {
+        let cluster_volumes = self.config.cluster_volumes_dir();
         for (number, mount) in config.mounts.iter_mut().enumerate() {
-            if let MountSource::Bind { path, .. } = &mut mount.source
-                && Path::new(path).starts_with(&volumes)
-            {
-                *path = dirs.expose_dir(&format!("_bind-{number}"), Path::new(path))?.display().to_string();
-            }
+            let MountSource::Bind { path, .. } = &mut mount.source else { continue };
+            let name = format!("_bind-{number}");
+            let source = Path::new(path);
+            let exposed = if source.starts_with(&cluster_volumes) {
+                // With a user namespace mapping, the container cannot enter the directory of these volumes.
+                dirs.expose_dir(&name, source)?
+            } else if config.is_confined && mount.read_only {
+                dirs.expose_only_contents(&name, source)
+                    .map_err(|error| io::Error::new(error.kind(), format!("cannot mount {path} in isolation: {error}")))?
+            } else {
+                continue;
+            };
+            *path = exposed.display().to_string();
         }
         Ok(())
     }
