@@ -27,9 +27,7 @@ use skep_overlay_net::Overlay;
 use tokio::sync::{OwnedMutexGuard, watch};
 
 use crate::assignments::SecretAndConfigStore;
-use crate::conversion::{
-    SERVICE_ID_LABEL, check_volumes, container_config, ensure_bind_source, log_destination,
-};
+use crate::conversion::{SERVICE_ID_LABEL, check_volumes, container_config, ensure_bind_source, log_destination};
 use crate::copies::CopyKeeper;
 use crate::exits::TaskExits;
 use crate::images::{ImageAccess, ImagePuller};

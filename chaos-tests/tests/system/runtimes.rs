@@ -144,6 +144,9 @@ fn systemd_creates_the_cgroups_if_configured() {
         let used = host.ok(&["stats", "--no-stream", "box"]);
         assert!(used.contains("/ 96.0MiB"), "{used}");
         assert!(host.ok(&["top", "box"]).contains("sleep"));
+        // A restart gets the scope's name again.
+        host.ok(&["restart", "-t", "0", "box"]);
+        assert_eq!(read(), "100663296 50000 100000 77 0 ", "{runtime}");
         // Containers keep working if the daemon changes to another cgroup driver.
         host.stop_daemon();
         host.start_daemon_with(&["--add-runtime", &runtimes[0], "--add-runtime", &runtimes[1]]);

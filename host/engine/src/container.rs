@@ -27,6 +27,7 @@ pub(crate) mod restart;
 pub(crate) mod rootfs;
 pub(crate) mod runtime;
 mod runtime_errors;
+mod scope;
 pub(crate) mod seccomp;
 pub(crate) mod shim;
 pub(crate) mod small_namespace;

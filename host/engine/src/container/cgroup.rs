@@ -3,12 +3,15 @@
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
-use libcgroups::common::{AnyCgroupManager, CgroupConfig, CgroupManager as _, ControllerOpt, create_cgroup_manager};
+use libcgroups::common::{
+    AnyCgroupManager, CgroupConfig, CgroupManager as _, ControllerOpt, FreezerState, create_cgroup_manager,
+};
 use libcontainer::oci_spec::runtime::LinuxResources;
 use serde::{Deserialize, Serialize};
 use skep_host_files::disk;
 
 use crate::container::freezing::CgroupFreezer;
+use crate::container::scope::Scope;
 use crate::container::usage::{ResourceUsage, UsageTotals};
 use crate::sys;
 
@@ -123,8 +126,32 @@ impl Cgroup {
         self.0.is_relative()
     }
 
+    /// Returns the cgroup's name for an external runtime, which talks to systemd itself.
     pub(crate) fn spec_path(&self) -> &Path {
         &self.0
+    }
+
+    /// Returns the cgroup's unit, if systemd manages the cgroup.
+    fn scope(&self) -> Option<Scope> {
+        match self.0.to_str()?.split(':').collect::<Vec<_>>()[..] {
+            [slice, prefix, id] if self.is_managed_by_systemd() => {
+                Some(Scope { slice: slice.to_owned(), name: format!("{prefix}-{id}.scope") })
+            }
+            _ => None,
+        }
+    }
+
+    /// Runs `enter`, which moves a process into the cgroup. If systemd manages the cgroup, first lets systemd create it.
+    pub(crate) fn with_scope<T>(&self, enter: impl FnOnce() -> T) -> io::Result<T> {
+        let _placeholder = self.scope().map(|scope| scope.create()).transpose()?;
+        Ok(enter())
+    }
+
+    /// Removes the cgroup's unit, if systemd manages the cgroup.
+    pub(crate) fn remove_scope(&self) {
+        if let Some(scope) = self.scope() {
+            scope.remove();
+        }
     }
 
     /// Returns the cgroup's directory in the given cgroup hierarchy.
@@ -134,14 +161,10 @@ impl Cgroup {
     }
 
     /// Returns the cgroup's path relative to the root of the hierarchy.
-    fn path(&self) -> PathBuf {
-        let named = self.0.to_str().unwrap_or_default().split(':').collect::<Vec<_>>();
-        match named[..] {
-            [slice, prefix, id] if self.is_managed_by_systemd() => {
-                let scope = format!("{prefix}-{id}.scope");
-                Path::new("/").join(slice_dir(slice).unwrap_or_default()).join(scope)
-            }
-            _ => self.0.clone(),
+    pub(crate) fn path(&self) -> PathBuf {
+        match self.scope() {
+            Some(scope) => Path::new("/").join(slice_dir(&scope.slice).unwrap_or_default()).join(scope.name),
+            None => self.0.clone(),
         }
     }
 
@@ -166,18 +189,18 @@ impl Cgroup {
     /// Changes the cgroup's limits. `limits` is in the format of the OCI runtime spec. If systemd
     /// manages the cgroup, also tells systemd, which would otherwise restore the old limits.
     pub(crate) fn limit(&self, id: &str, limits: &LinuxResources) -> io::Result<()> {
-        if self.is_managed_by_systemd() {
-            let mut for_systemd = limits.clone();
-            remove_cpusets(&mut for_systemd);
-            apply(&manager(self.0.clone(), id)?, &for_systemd)?;
-        }
-        self.set_limits_directly(id, limits)
+        let options =
+            ControllerOpt { resources: limits, disable_oom_killer: false, oom_score_adj: None, freezer_state: None };
+        self.manager(id)?.apply(&options).map_err(io::Error::other)?;
+        let Some(scope) = self.scope() else { return Ok(()) };
+        let cpu_weight = std::fs::read_to_string(self.dir(Path::new(ROOT)).join("cpu.weight"));
+        scope.limit(limits, cpu_weight.ok().and_then(|weight| weight.trim().parse().ok()))
     }
 
-    /// Like [`limit`](Self::limit), but only writes the cgroup's files, which is faster than going
-    /// through systemd.
-    pub(crate) fn set_limits_directly(&self, id: &str, limits: &LinuxResources) -> io::Result<()> {
-        apply(&self.reader(id)?, limits)
+    /// Freezes or thaws the processes of the container `id`.
+    pub(crate) fn set_paused(&self, id: &str, paused: bool) -> io::Result<()> {
+        let state = if paused { FreezerState::Frozen } else { FreezerState::Thawed };
+        self.manager(id)?.freeze(state).map_err(io::Error::other)
     }
 
     /// Gives the cgroup the lowest weights for CPUs and disks that the kernel has.
@@ -217,7 +240,7 @@ impl Cgroup {
 
     /// Sends SIGKILL to all processes in the cgroup of the container `id`.
     pub(crate) fn kill_all(&self, id: &str) -> io::Result<()> {
-        for pid in self.reader(id)?.get_all_pids().map_err(io::Error::other)? {
+        for pid in self.manager(id)?.get_all_pids().map_err(io::Error::other)? {
             let Ok(process) = sys::pidfd_open(pid.as_raw()) else { continue };
             // Check the cgroup again, because another process may have reused the id.
             if disk::read_lossy(format!("/proc/{pid}/cgroup")).is_ok_and(|cgroups| cgroups.contains(id)) {
@@ -233,7 +256,7 @@ impl Cgroup {
         if has_cgroups_v2() {
             return ResourceUsage::read(&self.dir(Path::new(ROOT)));
         }
-        self.reader(id)?.stats().map(ResourceUsage::from).map_err(io::Error::other)
+        self.manager(id)?.stats().map(ResourceUsage::from).map_err(io::Error::other)
     }
 
     /// Returns the most important counters. This reads far fewer files than [`usage`](Self::usage).
@@ -245,21 +268,10 @@ impl Cgroup {
     }
 
     /// Returns a cgroup manager that accesses the cgroup's files directly, without systemd.
-    pub(crate) fn reader(&self, id: &str) -> io::Result<AnyCgroupManager> {
-        manager(self.path(), id)
+    pub(crate) fn manager(&self, id: &str) -> io::Result<AnyCgroupManager> {
+        let config = CgroupConfig { cgroup_path: self.path(), systemd_cgroup: false, container_name: id.to_owned() };
+        create_cgroup_manager(config).map_err(io::Error::other)
     }
-}
-
-fn manager(cgroup_path: PathBuf, id: &str) -> io::Result<AnyCgroupManager> {
-    // libcgroups only uses systemd if `cgroup_path` is not an absolute path.
-    let config = CgroupConfig { cgroup_path, systemd_cgroup: true, container_name: id.to_owned() };
-    create_cgroup_manager(config).map_err(io::Error::other)
-}
-
-fn apply(manager: &AnyCgroupManager, limits: &LinuxResources) -> io::Result<()> {
-    let options =
-        ControllerOpt { resources: limits, disable_oom_killer: false, oom_score_adj: None, freezer_state: None };
-    manager.apply(&options).map_err(io::Error::other)
 }
 
 /// Returns the cgroup directory of a process. Only for cgroups v2.
@@ -279,14 +291,6 @@ fn slice_dir(slice: &str) -> Option<PathBuf> {
     let parts: Vec<_> = name.split('-').collect();
     let is_valid = parts.iter().all(|part| !part.is_empty());
     is_valid.then(|| (1..=parts.len()).map(|count| format!("{}.slice", parts[..count].join("-"))).collect())
-}
-
-/// Removes the cpuset settings (`cpus` and `mems`) from `resources`, because libcontainer would
-/// pass them to systemd in a format that systemd does not understand.
-pub(crate) fn remove_cpusets(resources: &mut LinuxResources) {
-    if let Some(cpu) = resources.cpu_mut() {
-        cpu.set_cpus(None).set_mems(None);
-    }
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! Devices of containers: creates device nodes and restricts access to devices.
 //!
 //! Containers may create device nodes, as programs expect from Docker, so the cgroup has to keep them from the host's
-//! disks. With cgroups v2, that takes an eBPF program. libcontainer can only load one with the C library libbpf, and
-//! not if systemd manages the cgroup, so this module assembles its own. On a kernel without `CONFIG_CGROUP_BPF`, only
+//! disks. With cgroups v2, that takes an eBPF program. libcontainer can only load one with the C library libbpf,
+//! so this module assembles its own. On a kernel without `CONFIG_CGROUP_BPF`, only
 //! privileged containers start.
 
 use std::collections::BTreeSet;

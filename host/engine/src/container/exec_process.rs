@@ -118,7 +118,7 @@ impl ExecProcess<'_> {
         if let Some(console) = console {
             // libcontainer closes the socket.
             let console = std::mem::ManuallyDrop::new(console);
-            libcontainer::tty::setup_console(create_syscall().as_ref(), console.as_raw_fd(), false)
+            libcontainer::tty::setup_console(create_syscall().as_ref(), Some(console.as_raw_fd()), false, None)
                 .map_err(io::Error::other)?;
         }
 

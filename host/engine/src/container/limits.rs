@@ -42,10 +42,6 @@ pub(crate) fn updatable_limits(config: &ContainerConfig) -> LinuxResources {
     let limits = &config.limits;
     let mut resources = LinuxResources::default();
     resources.set_cpu(Some(cpu_limits(limits))).set_memory(Some(memory_limits(limits)));
-    if limits.memory_bytes > 0 && limits.memory_swap_bytes == limits.memory_bytes && has_cgroups_v2() {
-        // libcgroups ignores a swap limit of 0, so set the cgroup file explicitly.
-        resources.set_unified(Some([("memory.swap.max".to_owned(), "0".to_owned())].into()));
-    }
     if limits.pids > 0 {
         let mut pids = LinuxPids::default();
         pids.set_limit(limits.pids);

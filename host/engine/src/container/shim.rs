@@ -30,7 +30,7 @@ use skep_log_drivers::config::LogConfig;
 use skep_log_drivers::forward::ContainerMetadata;
 use skep_model::with_causes;
 
-use crate::container::cgroup::Cgroup;
+use crate::container::cgroup::{Cgroup, has_cgroups_v2};
 use crate::container::exec_process::ExecProcess;
 use crate::container::oom::{OomKillDetector, with_own_oom_score};
 use crate::container::program::{CODE_NOT_EXECUTABLE, ProgramError};
@@ -70,8 +70,7 @@ pub(crate) struct ShimConfig {
     pub(crate) filter: Option<PathBuf>,
     pub(crate) privileges: Option<ProcessPrivileges>,
     /// The container's cgroup and its resource limits. `None` unless systemd manages the cgroup.
-    /// The shim writes these limits to the cgroup itself, because systemd might apply them only
-    /// after the container's program has started.
+    /// The shim creates the scope, and sets these limits before the container's program starts.
     pub(crate) systemd_cgroup: Option<(Cgroup, LinuxResources)>,
     /// The cgroup file with the number of out-of-memory kills.
     pub(crate) oom_file: PathBuf,
@@ -322,8 +321,8 @@ fn await_program(errors: OwnedFd) -> Result<(), StartFailure> {
 }
 
 fn create_container(config: &ShimConfig, stdio: &ContainerStdio) -> Result<Pid, StartFailure> {
-    // libcontainer fails if another container creates the parent of its cgroup at the same moment, as after a reboot.
-    if let Some(parent) = config.oom_file.ancestors().nth(2).filter(|_| config.systemd_cgroup.is_none()) {
+    // With cgroups v1, libcontainer fails if another container creates the parent of its cgroup at the same moment.
+    if let Some(parent) = config.oom_file.ancestors().nth(2).filter(|_| !has_cgroups_v2()) {
         // It reports any other error itself.
         let _ = fs::create_dir_all(parent);
     }
@@ -337,21 +336,21 @@ fn create_container(config: &ShimConfig, stdio: &ContainerStdio) -> Result<Pid, 
         .with_root_path(&config.root)
         .map_err(fail)?
         .with_executor(ProgramExecutor::new(config.filter.as_deref(), config.privileges.clone(), report)?);
-    let builder = stdio
-        .connect(builder)?
-        .as_init(&config.bundle)
-        // Enabling systemd is harmless on hosts without it: libcontainer only uses systemd if the
-        // cgroup path in the OCI spec is not absolute.
-        .with_systemd(true)
-        .with_detach(true);
+    let builder = stdio.connect(builder)?.as_init(&config.bundle).with_systemd(false).with_detach(true);
     let build = || with_own_oom_score(|| builder.build());
-    let built = match &config.namespace {
+    let build_in_namespace = || match &config.namespace {
         Some(namespace) => {
-            namespace.run(build).map_err(|error| format!("cannot return to the host's mount namespace: {error}"))?
+            namespace.run(build).map_err(|error| format!("cannot return to the host's mount namespace: {error}"))
         }
-        None => build(),
+        None => Ok(build()),
     };
-    let mut container = built
+    let built = match &config.systemd_cgroup {
+        Some((cgroup, _)) => cgroup
+            .with_scope(build_in_namespace)
+            .map_err(|error| format!("cannot create a scope of systemd: {error}"))??,
+        None => build_in_namespace()?,
+    };
+    let (mut container, _) = built
         .map_err(|error| take_mount_errors(&config.bundle).unwrap_or_else(|| fail(error)))
         .map_err(|reason| StartFailure::from_libcontainer(reason, &errors))?;
     let pid = container.pid().ok_or_else(|| "the container has no process".to_owned());
@@ -359,7 +358,7 @@ fn create_container(config: &ShimConfig, stdio: &ContainerStdio) -> Result<Pid, 
         devices::confine(&config.bundle.join("config.json"), pid.as_raw())
             .map_err(|error| format!("cannot restrict access to the host's devices: {error}"))?;
         if let Some((cgroup, limits)) = &config.systemd_cgroup {
-            let limited = cgroup.set_limits_directly(&config.id, limits);
+            let limited = cgroup.limit(&config.id, limits);
             limited.map_err(|error| format!("cannot set the resource limits: {}", with_causes(&error)))?;
         }
         container.start().map_err(fail)?;

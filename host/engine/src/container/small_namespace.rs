@@ -30,8 +30,8 @@ use crate::container::config::{ContainerConfig, MountSource};
 use crate::container::oci;
 use crate::sys;
 
-/// The paths that libcontainer itself uses. Those below `/run` and `/var/run` contain the sockets of systemd.
-const RUNTIME_PATHS: [&str; 6] = ["/dev", "/proc", "/sys", "/run/systemd", "/run/dbus", "/var/run/dbus"];
+/// The paths that libcontainer itself uses.
+const RUNTIME_PATHS: [&str; 3] = ["/dev", "/proc", "/sys"];
 /// The mount point of a new root directory, before `pivot_root`. It can be any directory that exists on every host.
 const NEW_ROOT: &str = "/proc";
 

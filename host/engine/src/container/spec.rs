@@ -9,14 +9,14 @@ use std::path::{Path, PathBuf};
 
 use libcontainer::oci_spec::runtime::{
     Box as ConsoleSize, BoxBuilder, Capabilities, Capability, Hook, IOPriorityClass, Linux, LinuxCapabilities,
-    LinuxIOPriority, LinuxIOPriorityBuilder, LinuxNamespace, LinuxNamespaceType, Mount, PosixRlimit,
+    LinuxIOPriority, LinuxIOPriorityBuilder, LinuxNamespace, LinuxNamespaceType, LinuxResources, Mount, PosixRlimit,
     PosixRlimitBuilder, PosixRlimitType, Process, Root, Spec, User,
 };
 use nix::sys::resource::{Resource, getrlimit};
 use serde::Deserialize as _;
 use serde::de::value::{Error as NameError, StrDeserializer};
 
-use crate::container::cgroup::{self, Cgroup, has_cgroups_v2, remove_cpusets};
+use crate::container::cgroup::{self, Cgroup, has_cgroups_v2};
 use crate::container::config::{ContainerConfig, FileMount, MountSource, NamespaceMode, NetworkMode, SharedMemoryMode};
 use crate::container::id_map::UserRemap;
 use crate::container::limits::resources;
@@ -523,10 +523,12 @@ fn system_mounts(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Vec<Mo
 fn linux(config: &ContainerConfig, inputs: &OciSpecInputs<'_>, capabilities: &BTreeSet<String>) -> io::Result<Linux> {
     let [masked, read_only] = protected_paths(config);
     let mut resources = resources(config);
+    let mut cgroup = inputs.cgroup.spec_path().to_owned();
     if inputs.cgroup.is_managed_by_systemd() && config.runtime.is_none() {
-        // The shim sets the cpusets itself, because libcontainer passes them to systemd in the
-        // wrong format.
-        remove_cpusets(&mut resources);
+        // The shim creates the scope, and sets the limits once only the container is in it.
+        cgroup = inputs.cgroup.path();
+        resources = LinuxResources::default();
+        resources.set_devices(Some(devices::rules(config)));
     }
     let seccomp = if !config.seccomp_profile.is_null() && !config.privileged {
         Some(seccomp::for_capabilities(&config.seccomp_profile, capabilities)?)
@@ -537,7 +539,7 @@ fn linux(config: &ContainerConfig, inputs: &OciSpecInputs<'_>, capabilities: &BT
     };
     let mut linux = Linux::default();
     linux
-        .set_cgroups_path(Some(inputs.cgroup.spec_path().to_owned()))
+        .set_cgroups_path(Some(cgroup))
         .set_namespaces(Some(namespaces(config, inputs)))
         .set_masked_paths(Some(masked))
         .set_readonly_paths(Some(read_only))

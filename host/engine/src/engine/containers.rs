@@ -313,7 +313,7 @@ impl Containers {
         let container = self.table.find(name)?;
         container.require_running()?;
         let cgroup = self.runtimes.cgroup(&container);
-        let pids = container.use_cgroup(|| cgroup.reader(&container.id)?.get_all_pids().map_err(io::Error::other));
+        let pids = container.use_cgroup(|| cgroup.manager(&container.id)?.get_all_pids().map_err(io::Error::other));
         let pids = pids.map_err(disk_error(format!("listing the processes of container {}", container.id)))?;
         let pids = pids.ok_or_else(|| container.exited_error())?;
         let mut pids: Vec<i32> = pids.into_iter().map(|pid| pid.as_raw()).collect();

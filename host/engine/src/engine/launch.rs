@@ -281,8 +281,9 @@ impl Launcher {
                 // With a user namespace mapping, the container cannot enter the directory of these volumes.
                 dirs.expose_dir(&name, source)?
             } else if config.is_confined && mount.read_only {
-                dirs.expose_only_contents(&name, source)
-                    .map_err(|error| io::Error::new(error.kind(), format!("cannot mount {path} in isolation: {error}")))?
+                dirs.expose_only_contents(&name, source).map_err(|error| {
+                    io::Error::new(error.kind(), format!("cannot mount {path} in isolation: {error}"))
+                })?
             } else {
                 continue;
             };
@@ -311,6 +312,7 @@ impl Launcher {
         static RELEASES: Turns = Turns::new();
         let config = container.config();
         let root = self.runtimes.state_dir(config.runtime.as_ref());
+        let cgroup = self.runtimes.cgroup(container);
         let released = container.clone();
         let result = RELEASES.run(move || {
             let _guard = released.lock_cgroup();
@@ -320,6 +322,7 @@ impl Launcher {
                 Some(runtime) => RuntimeCli { runtime, root: &root }.delete(id, &dirs.data),
                 None => delete_runtime_state(&root.join(id)),
             };
+            cgroup.remove_scope();
             let unmounted = dirs.detach();
             deleted.and(unmounted)
         });
@@ -346,7 +349,9 @@ fn delete_runtime_state(dir: &Path) -> io::Result<()> {
 
 fn try_delete_runtime_state(dir: &Path) -> io::Result<()> {
     let deleted = match has_runtime_state(dir) {
-        true => libcontainer::container::Container::load(dir.to_owned()).and_then(|mut it| it.delete(true)),
+        // The state of a container from an earlier version may ask for systemd, which libcontainer is built without.
+        true => libcontainer::container::Container::load(dir.to_owned())
+            .and_then(|mut state| state.set_systemd(false).delete(true)),
         false => Ok(()),
     };
     if remove_leftover_state(dir) { Ok(()) } else { deleted.map_err(io::Error::other) }

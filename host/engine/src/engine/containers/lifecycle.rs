@@ -487,9 +487,7 @@ impl Containers {
             Some(runtime) => {
                 RuntimeCli { runtime, root: &root }.set_paused(&container.id, paused, &container.dirs.data)
             }
-            None => libcontainer::container::Container::load(root.join(&container.id))
-                .and_then(|mut inner| if paused { inner.pause() } else { inner.resume() })
-                .map_err(io::Error::other),
+            None => self.runtimes.cgroup(container).set_paused(&container.id, paused),
         };
         container
             .use_cgroup(|| {
