@@ -6,9 +6,10 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use anyhow::Context as _;
+use parking_lot::Mutex;
 use skep_compose::files::ComposeSources;
 use skep_compose::host::{ComposeHost, FileKind, FileMetadata, FileReader};
 
@@ -67,7 +68,7 @@ pub(crate) struct RememberedFiles(Mutex<BTreeMap<PathBuf, Vec<u8>>>);
 
 impl FileReader for RememberedFiles {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
-        let mut contents = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut contents = self.0.lock();
         if !contents.contains_key(path) {
             contents.insert(path.to_owned(), LocalFiles.read(path)?);
         }

@@ -11,9 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::io::Write as _;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard};
 
 use console::{StyledObject, Term, measure_text_width};
+use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use serde_json::Value;
 use skep_model::{Timestamp, escape};
@@ -458,7 +458,7 @@ pub(crate) fn all_warnings() -> Vec<String> {
 
 fn printed_warnings() -> MutexGuard<'static, BTreeSet<String>> {
     static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    PRINTED.lock().expect("no thread panics while holding the lock")
+    PRINTED.lock()
 }
 
 /// Joins an error and its causes with colons. Omits a cause that the preceding message already ends

@@ -5,9 +5,10 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use skep_host_net::Netns;
 use skep_host_net::conntrack::{Connection, UdpForwards, delete_connections};
 use skep_model::with_causes;
@@ -57,7 +58,7 @@ struct RemovalQueueState {
 
 impl ConntrackRemovalQueue {
     fn addresses(&self) -> MutexGuard<'_, RemovalQueueState> {
-        self.addresses.lock().expect("no thread panics while holding the lock")
+        self.addresses.lock()
     }
 
     /// Waits for addresses whose conntrack entries must be removed. Returns `None` once the queue

@@ -4,9 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::{fs, io};
 
+use parking_lot::Mutex;
 use skep_host_net::RuleWatch;
 use skep_host_net::conntrack::{UdpForwards, keep_half_closed_connections};
 use skep_host_net::nfnetlink::PacketFilter;
@@ -204,7 +205,7 @@ async fn with_filter<T: Send + 'static>(
     work: impl FnOnce(&PacketFilter) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let filter = filter.clone();
-    let work = move || work(&filter.lock().expect("no thread panics while holding the lock"));
+    let work = move || work(&filter.lock());
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 

@@ -8,10 +8,11 @@ use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 use std::net::{IpAddr, Ipv4Addr};
 use std::num::NonZeroU8;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use parking_lot::{Mutex, MutexGuard};
 use skep_host_net::conntrack::{Connection, delete_connections};
 use skep_host_net::{Netns, has_ipv6, nfnetlink};
 use skep_model::overlay::{Digests, NetworkObject, NetworkObjectKey, OverlayNetwork, Peer};
@@ -180,7 +181,7 @@ impl Overlay {
     }
 
     fn keys(&self) -> MutexGuard<'_, KeyRing> {
-        self.keys.lock().expect("no thread panics while holding the lock")
+        self.keys.lock()
     }
 
     /// Begins to rotate the node's key now, without losing packets. Does nothing if rotation is disabled.
@@ -262,7 +263,7 @@ impl Overlay {
     }
 
     fn inputs(&self) -> MutexGuard<'_, DesiredOverlayState> {
-        self.inputs.lock().expect("no thread panics while holding the lock")
+        self.inputs.lock()
     }
 
     /// Returns a watch of the ports for which the caller must relay IPv6 clients to IPv4. It is `None` before the first

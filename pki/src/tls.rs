@@ -5,10 +5,11 @@
 //! accept clients without one, because a joining node has no certificate yet. These servers check
 //! the permissions of the client for each call.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
@@ -381,7 +382,7 @@ impl UnverifiedServer {
         if CaDigest::from_pem(root_pem) != digest {
             return Ok(false);
         }
-        let chain = self.chain.lock().expect("no thread panics while holding the lock").clone();
+        let chain = self.chain.lock().clone();
         let Some((certificate, intermediates)) = chain.split_first() else { return Ok(false) };
         let verifier = WebPkiServerVerifier::builder_with_provider(roots(root_pem)?, provider()).build()?;
         let name = ServerName::try_from("swarm-manager").expect("a valid name");
@@ -391,7 +392,7 @@ impl UnverifiedServer {
     /// Returns the cluster that the server's certificate names. Nothing proves this claim.
     #[must_use]
     pub fn claimed_cluster(&self) -> Option<skep_model::ClusterId> {
-        let chain = self.chain.lock().expect("no thread panics while holding the lock");
+        let chain = self.chain.lock();
         PeerIdentity::from_certificate(chain.first()?).ok().map(|peer| peer.cluster())
     }
 }
@@ -406,7 +407,7 @@ impl ServerCertVerifier for UnverifiedServer {
         _now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         let chain = std::iter::once(end_entity).chain(intermediates).map(|c| c.clone().into_owned()).collect();
-        let mut seen = self.chain.lock().expect("no thread panics while holding the lock");
+        let mut seen = self.chain.lock();
         // The client may connect again after the caller has verified the first certificate.
         if !seen.is_empty() && *seen != chain {
             return Err(rustls::Error::General("the server's certificate has changed".to_owned()));

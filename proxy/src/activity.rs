@@ -1,9 +1,10 @@
 //! Tracks whether a client's connection is in use.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::Version;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 /// The use of a connection. Its requests and its socket report to it.
@@ -54,7 +55,7 @@ impl Activity {
     }
 
     fn lock(&self) -> MutexGuard<'_, Usage> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

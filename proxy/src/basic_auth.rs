@@ -6,13 +6,14 @@ use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::num::NonZeroU32;
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
+use parking_lot::Mutex;
 use ring::digest::{Digest, SHA256, digest};
 use skep_model::route::{Password, RequestRate, parse_users};
 use subtle::ConstantTimeEq as _;
@@ -138,11 +139,11 @@ impl User {
     }
 
     fn has_used(&self, address: IpAddr) -> bool {
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner).contains(&counted_address(address))
+        self.addresses.lock().contains(&counted_address(address))
     }
 
     fn remember(&self, address: IpAddr) {
-        let mut addresses = self.addresses.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut addresses = self.addresses.lock();
         if addresses.len() >= ADDRESSES_MAX {
             addresses.clear();
         }

@@ -3,9 +3,10 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::num::NonZeroU32;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skep_model::route::RequestRate;
 use tokio::time::Instant;
 
@@ -64,7 +65,7 @@ impl ClientLimits {
 
     /// Counts a request as open, but not yet towards the rate.
     pub(crate) fn try_open(&self, address: IpAddr, now: Instant) -> Result<CountedRequest, RetryAfter> {
-        let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clients = self.clients.lock();
         clients.forget_unused(now);
         let new = || Arc::new(ClientUse { restored_at: Mutex::new(now), turn: tokio::sync::Mutex::default() });
         let client = clients.by_address.entry(counted_address(address)).or_insert_with(new);
@@ -85,9 +86,7 @@ impl Clients {
         if self.by_address.len() < self.cleanup_len {
             return;
         }
-        self.by_address.retain(|_, client| {
-            open_requests(client) > 0 || *client.restored_at.lock().unwrap_or_else(PoisonError::into_inner) > now
-        });
+        self.by_address.retain(|_, client| open_requests(client) > 0 || *client.restored_at.lock() > now);
         if self.by_address.len() >= CLIENTS_MAX {
             self.by_address.retain(|_, client| open_requests(client) > 0);
         }
@@ -99,7 +98,7 @@ impl CountedRequest {
     /// Counts the request towards the rate. A refused request costs nothing.
     pub(crate) fn try_charge(&self, now: Instant) -> Result<(), RetryAfter> {
         let Some(rate) = self.rate else { return Ok(()) };
-        let mut restored_at = self.client.restored_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut restored_at = self.client.restored_at.lock();
         let next = (*restored_at).max(now) + rate.period() / rate.requests.get();
         let latest = now + rate.period();
         if next > latest {
@@ -147,7 +146,7 @@ mod tests {
         for number in 0..150_000 {
             limits.try_admit(Ipv4Addr::from_bits(number).into(), now).unwrap();
         }
-        assert!(limits.clients.lock().unwrap().by_address.len() <= CLIENTS_MAX);
+        assert!(limits.clients.lock().by_address.len() <= CLIENTS_MAX);
         assert!(limits.try_open(busy, now).is_err());
         drop(request);
         assert!(limits.try_open(busy, now).is_ok());

@@ -2,10 +2,10 @@
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use http::{HeaderName, HeaderValue};
+use parking_lot::{Mutex, MutexGuard};
 use skep_encoding::Extensible;
 use skep_model::Timestamp;
 use tokio::sync::Notify;
@@ -116,7 +116,7 @@ struct Backlog {
 
 impl RequestFeed {
     fn backlog(&self) -> MutexGuard<'_, Backlog> {
-        self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
+        self.backlog.lock()
     }
 
     pub(crate) fn publish(&self, write: impl FnOnce(&mut Buffers) -> RequestRecord) {

@@ -4,13 +4,14 @@
 //! that hyper writes, and parses them only if it has to retry.
 
 use std::io::{self, Cursor, IoSlice};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::request_body::RequestBody;
 
@@ -27,7 +28,7 @@ struct Head {
 
 impl SentHead {
     fn head(&self) -> MutexGuard<'_, Head> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Forgets the previous request. Keeps the next one if it `is_repeatable`.
@@ -50,7 +51,7 @@ impl SentHead {
         let bytes = std::mem::take(&mut self.head().bytes);
         let parsed = Mutex::new(None);
         let keep = |request: Request<Incoming>| {
-            *parsed.lock().unwrap_or_else(PoisonError::into_inner) = Some(request.map(|_| RequestBody::default()));
+            *parsed.lock() = Some(request.map(|_| RequestBody::default()));
             // The error ends the connection.
             std::future::ready(Err::<Response<RequestBody>, io::Error>(io::ErrorKind::Other.into()))
         };

@@ -1,10 +1,11 @@
 //! The state that all threads of the proxy share.
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::ArcSwap;
+use parking_lot::{Mutex, MutexGuard};
 use rustls::server::{ClientHello, ProducesTickets, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use skep_model::certificate::TicketKey;
@@ -86,7 +87,7 @@ impl SharedState {
     }
 
     fn builder(&self) -> MutexGuard<'_, RoutingBuilder> {
-        self.builder.lock().unwrap_or_else(PoisonError::into_inner)
+        self.builder.lock()
     }
 }
 

@@ -1,8 +1,9 @@
 //! Measures how long a request has been waiting for a task, as opposed to its own client.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 /// The party for which a request waits. A request shares it with its body.
@@ -22,7 +23,7 @@ enum Awaited {
 
 impl TaskWait {
     fn awaited(&self) -> MutexGuard<'_, Awaited> {
-        self.0.lock().expect("no thread panics while holding the lock")
+        self.0.lock()
     }
 
     /// Records that it is a task's turn, from now on.

@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use parking_lot::{Mutex, MutexGuard};
 use ring::hmac;
 use skep_model::ServiceId;
 use tokio::sync::Notify;
@@ -92,7 +93,7 @@ impl TaskSet {
     }
 
     fn emptied_at(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.emptied_at.lock().unwrap_or_else(PoisonError::into_inner)
+        self.emptied_at.lock()
     }
 
     /// Opens a request to the best task. Returns `None` if there is no task.
@@ -220,7 +221,7 @@ impl Task {
     }
 
     fn pool(&self, thread: usize) -> MutexGuard<'_, Pool> {
-        self.pools[thread].lock().unwrap_or_else(PoisonError::into_inner)
+        self.pools[thread].lock()
     }
 
     fn close_idle(&self, idle_max: Duration) {

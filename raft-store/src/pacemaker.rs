@@ -5,7 +5,7 @@
 //! `docs/design/store.md`.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -13,6 +13,7 @@ use futures::stream::FuturesUnordered;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::Fatal;
 use openraft::raft::{TransferLeaderRequest, VoteRequest};
+use parking_lot::{Mutex, MutexGuard};
 use skep_model::encoding;
 use skep_model::node::RaftMember;
 use tokio::task::JoinHandle;
@@ -37,7 +38,7 @@ impl SharedTimers {
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Timers> {
-        self.0.lock().expect("no thread panics while holding the lock")
+        self.0.lock()
     }
 }
 

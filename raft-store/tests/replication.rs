@@ -8,10 +8,11 @@ use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Command;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{FutureExt as _, StreamExt as _};
+use parking_lot::Mutex;
 use skep_model::node::RaftMember;
 use skep_model::{Secret, SecretBytes, SecretId, SecretSpec, Timestamp};
 use skep_raft_store::{
@@ -39,7 +40,7 @@ struct NetworkState {
 
 impl TestNetwork {
     fn store(&self, addr: &str) -> Result<Store, PeerError> {
-        let network = self.shared.lock().unwrap();
+        let network = self.shared.lock();
         let error = || PeerError { addr: addr.into(), reason: "disconnected".into() };
         if network.disconnected.contains(addr) || network.disconnected.contains(&self.from) {
             return Err(error());
@@ -96,16 +97,16 @@ impl Swarm {
 
     async fn start(&self, id: u64) -> Store {
         let store = open(self.dir.path(), id, self.shared.clone()).await.unwrap();
-        self.shared.lock().unwrap().stores.insert(format!("m{id}"), store.clone());
+        self.shared.lock().stores.insert(format!("m{id}"), store.clone());
         store
     }
 
     fn store(&self, id: u64) -> Store {
-        self.shared.lock().unwrap().stores[&format!("m{id}")].clone()
+        self.shared.lock().stores[&format!("m{id}")].clone()
     }
 
     fn set_disconnected(&self, id: u64, disconnected: bool) {
-        let mut network = self.shared.lock().unwrap();
+        let mut network = self.shared.lock();
         if disconnected {
             network.disconnected.insert(format!("m{id}"))
         } else {
@@ -221,7 +222,7 @@ async fn new_member_does_not_answer_for_its_predecessor() {
     swarm.set_disconnected(1, true);
     swarm.store(3).shutdown().await;
     let new_member = open(swarm.dir.path(), 33, swarm.shared.clone()).await.unwrap();
-    swarm.shared.lock().unwrap().stores.insert("m3".into(), new_member.clone());
+    swarm.shared.lock().stores.insert("m3".into(), new_member.clone());
     // Only one of three members remains, although another store uses the address of a lost one.
     let second = swarm.store(2);
     let is_elected =
@@ -258,7 +259,7 @@ async fn leader_restarted_before_an_election_serves_no_stale_reads() {
     assert!(Command::new("cp").arg("-a").args([&dir, &killed]).status().unwrap().success());
     swarm.set_disconnected(id, true);
     leader.shutdown().await;
-    drop((leader, swarm.shared.lock().unwrap().stores.remove(&format!("m{id}"))));
+    drop((leader, swarm.shared.lock().stores.remove(&format!("m{id}"))));
     wait_unlocked(&dir.join("db/db")).await;
     std::fs::remove_dir_all(&dir).unwrap();
     std::fs::rename(killed, &dir).unwrap();
@@ -275,7 +276,7 @@ async fn follower_that_returns_from_a_snapshot_of_its_disk_catches_up() {
     let id = swarm.leader(&[1, 2, 3]).await.raft_id() % 3 + 1;
     let (dir, snapshot) = (swarm.dir.path().join(format!("m{id}")), swarm.dir.path().join("snapshot"));
     let stop = async || {
-        let store = swarm.shared.lock().unwrap().stores.remove(&format!("m{id}")).unwrap();
+        let store = swarm.shared.lock().stores.remove(&format!("m{id}")).unwrap();
         store.shutdown().await;
         drop(store);
         wait_unlocked(&dir.join("db/db")).await;
@@ -311,7 +312,7 @@ async fn first_leader_after_a_complete_restart_has_followed_nobody() {
     let others: Vec<u64> = (1..=3).filter(|&id| id != last_leader).collect();
     assert!(others.iter().all(|&id| swarm.store(id).has_seen_other_leader()));
     for id in 1..=3 {
-        let store = swarm.shared.lock().unwrap().stores.remove(&format!("m{id}")).unwrap();
+        let store = swarm.shared.lock().stores.remove(&format!("m{id}")).unwrap();
         store.shutdown().await;
         drop(store);
         wait_unlocked(&swarm.dir.path().join(format!("m{id}/db/db"))).await;
@@ -473,7 +474,7 @@ async fn damaged_database_is_recovered_from_its_backup() {
     let id = leader.raft_id();
     let original = swarm.dir.path().join(format!("m{id}"));
     leader.shutdown().await;
-    drop((leader, swarm.shared.lock().unwrap().stores.remove(&format!("m{id}"))));
+    drop((leader, swarm.shared.lock().stores.remove(&format!("m{id}"))));
     wait_unlocked(&original.join("db/db")).await;
 
     let overwrite = |position: f64, len: usize| {

@@ -2,8 +2,9 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use skep_engine::InMemoryFile;
 use skep_model::config::CONFIG_LEN_MAX;
 use skep_model::container::{ConfigReference, ContainerSpec, FileTarget, SecretReference};
@@ -59,8 +60,8 @@ pub(crate) struct AssignmentsAssembler {
 }
 
 impl SecretAndConfigStore {
-    fn lock(&self) -> std::sync::MutexGuard<'_, SecretsAndConfigs> {
-        self.0.lock().expect("no thread panics while holding the lock")
+    fn lock(&self) -> parking_lot::MutexGuard<'_, SecretsAndConfigs> {
+        self.0.lock()
     }
 
     /// Returns the secret and config files for a task's container, with templates expanded.

@@ -3,9 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use skep_model::{AttachmentGrant, AttachmentId, AttachmentRequest, NetworkId, encoding};
 use skep_rpc::grpc::{AttachmentReply, AttachmentRequests};
 use tokio::sync::{Notify, oneshot};
@@ -38,7 +39,7 @@ struct AttachmentState {
 
 impl NetworkAttachments {
     fn lock(&self) -> MutexGuard<'_, AttachmentState> {
-        self.0.state.lock().expect("no thread panics while holding the lock")
+        self.0.state.lock()
     }
 
     /// Requests an attachment and waits for the reply. A rejected request is not repeated.

@@ -8,9 +8,10 @@ mod sizes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use skep_engine::{ContainerMount, ContainerState, Engine, EngineError, LocalVolume, MountSource};
 use skep_model::managed_volume::{CopyId, CopyReport, CopyState};
 use skep_model::with_causes;
@@ -346,7 +347,7 @@ impl CopyKeeper {
     }
 
     fn schedule(&self) -> MutexGuard<'_, SizeSchedule> {
-        self.schedule.lock().expect("no thread panics while holding the lock")
+        self.schedule.lock()
     }
 
     /// Measures the copies from time to time. Never returns.

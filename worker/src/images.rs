@@ -2,11 +2,12 @@
 //! the same time share one pull.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared, WeakShared};
+use parking_lot::Mutex;
 use skep_engine::Engine;
 use skep_images::credentials::{Credentials, RegistryAccess};
 use skep_images::sharing::{ImagePeer, PeerPull};
@@ -126,7 +127,7 @@ impl ImagePuller {
 
     /// Returns the pull of an image. Starts it, unless a task with the same access is already waiting for one.
     fn join(&self, engine: &Arc<Engine>, name: &str, access: &ImageAccess) -> Shared<PullFuture> {
-        let mut pulls = self.pulls.lock().expect("no thread panics while holding the lock");
+        let mut pulls = self.pulls.lock();
         pulls.retain(|in_progress| in_progress.pull.upgrade().is_some());
         let same = pulls.iter().find(|other| other.name == name && other.access == *access);
         if let Some(pull) = same.and_then(|in_progress| in_progress.pull.upgrade()) {

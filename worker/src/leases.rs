@@ -1,9 +1,10 @@
 //! Obtains the leases of exclusive tasks from the leader, and passes them to their containers.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skep_engine::{Engine, EngineError, lease_clock};
 use skep_model::certificate::FLOATING_IP_LEASE;
 use skep_model::volume_policy::{LEASE_PERIOD, LEASE_RENEWAL_INTERVAL};
@@ -45,18 +46,13 @@ impl Leases {
 
     pub(crate) fn handle_grant(&self, grant: &LeaseGrant) {
         let requested_at = Duration::from_nanos(grant.number).min(lease_clock());
-        *self.0.floating_ip_end.lock().expect("no thread panics while holding the lock") =
-            grant.floating_ip.then_some(requested_at + FLOATING_IP_LEASE);
+        *self.0.floating_ip_end.lock() = grant.floating_ip.then_some(requested_at + FLOATING_IP_LEASE);
         let end = requested_at + LEASE_PERIOD;
         self.0.ends.send_replace(grant.tasks.iter().filter_map(|id| Some((TaskId::from_bytes(id)?, end))).collect());
     }
 
     pub(crate) fn has_floating_ip_lease(&self) -> bool {
-        self.0
-            .floating_ip_end
-            .lock()
-            .expect("no thread panics while holding the lock")
-            .is_some_and(|end| lease_clock() < end)
+        self.0.floating_ip_end.lock().is_some_and(|end| lease_clock() < end)
     }
 
     /// Returns a receiver for the grants. The node asks for them as long as one exists.

@@ -2,8 +2,9 @@
 //! current states are sent again in each new session.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use skep_model::{TaskId, TaskStatus, encoding};
 use skep_rpc::grpc::{StatusBatch, TaskStatusUpdate};
 use tokio::sync::Notify;
@@ -36,8 +37,8 @@ struct StatusQueue {
 }
 
 impl TaskStatusReporter {
-    fn lock(&self) -> std::sync::MutexGuard<'_, StatusQueue> {
-        self.0.queue.lock().expect("no thread panics while holding the lock")
+    fn lock(&self) -> parking_lot::MutexGuard<'_, StatusQueue> {
+        self.0.queue.lock()
     }
 
     /// Queues the status of a task. Replaces an earlier status that has not been sent yet.

@@ -5,8 +5,9 @@
 //! when a service is renamed.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use skep_engine::{ContainerConfig, ContainerMount, ContainerState, Engine, MountSource, NetworkMode};
 
 use crate::conversion::{APPLICATION_ID_LABEL, SERVICE_ID_LABEL};
@@ -18,7 +19,7 @@ pub(crate) struct StoppingContainers(Arc<Mutex<BTreeSet<String>>>);
 impl StoppingContainers {
     /// Adds containers to the set, and removes the containers that have exited.
     pub(crate) fn add(&self, engine: &Engine, containers: impl Iterator<Item = String>) {
-        let mut names = self.0.lock().expect("no thread panics while holding the lock");
+        let mut names = self.0.lock();
         names.extend(containers);
         names.retain(|name| engine.containers().inspect(name).is_ok_and(|container| is_running(&container.state)));
     }
@@ -26,7 +27,7 @@ impl StoppingContainers {
     /// Waits until all stopping containers that are in the way of the container `name` have ended.
     pub(crate) async fn wait_for_room(&self, engine: &Engine, name: &str) {
         let Ok(new) = engine.containers().inspect(name) else { return };
-        let names = self.0.lock().expect("no thread panics while holding the lock").clone();
+        let names = self.0.lock().clone();
         for old in names.iter().filter_map(|name| engine.containers().inspect(name).ok()) {
             if old.id != new.id
                 && is_in_the_way(&old.config, &new.config)

@@ -7,9 +7,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use skep_csi::Drivers;
 use skep_engine::{ContainerState, Engine, MountSource};
 use skep_model::csi_volume::VolumeAssignment;
@@ -85,11 +86,11 @@ impl ClusterVolumeMounter {
     }
 
     fn desired(&self) -> MutexGuard<'_, BTreeMap<CsiVolumeId, watch::Sender<DesiredMountState>>> {
-        self.0.desired.lock().expect("no thread panics while holding the lock")
+        self.0.desired.lock()
     }
 
     fn released(&self) -> MutexGuard<'_, BTreeSet<CsiVolumeId>> {
-        self.0.released.lock().expect("no thread panics while holding the lock")
+        self.0.released.lock()
     }
 
     /// Applies an update from the managers. A complete update contains all volumes that should be

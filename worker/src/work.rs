@@ -13,8 +13,10 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::fmt;
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 
 pub use context::WorkContext;
 use futures::FutureExt as _;
@@ -163,7 +165,7 @@ impl VolumeWork {
     }
 
     fn listed(&self) -> MutexGuard<'_, BTreeMap<WorkId, ListedWork>> {
-        self.0.listed.lock().expect("no thread panics while holding the lock")
+        self.0.listed.lock()
     }
 
     /// Replaces the orders.

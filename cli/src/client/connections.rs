@@ -1,12 +1,13 @@
 //! Keeps connections to a remote daemon for further requests. A new SSH connection takes many round trips.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::endpoint::DaemonStream;
 use crate::pipes::Body;
@@ -45,7 +46,7 @@ impl Connections {
     }
 
     fn kept(&self) -> MutexGuard<'_, Vec<Kept>> {
-        self.0.lock().expect("no thread panics while holding the lock")
+        self.0.lock()
     }
 
     fn take_free(&self) -> Option<SendRequest<Body>> {

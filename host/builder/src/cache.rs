@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use sha2::{Digest as _, Sha256};
 use skep_engine::Engine;
 use skep_images::digest::Digest;
@@ -30,7 +31,7 @@ struct StepRecords {
 
 impl BuildRecord {
     fn lock(&self) -> MutexGuard<'_, StepRecords> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn record(&self, key: &str, layer: Option<&Digest>) {
@@ -74,12 +75,12 @@ impl UsedCacheMounts {
     /// Adds a directory. Calls `if_unused` first if no running build has used it.
     pub(super) fn add(&self, dir: &Path, if_unused: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         static OF_ALL_BUILDS: Mutex<BTreeSet<Arc<Path>>> = Mutex::new(BTreeSet::new());
-        let mut all = OF_ALL_BUILDS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = OF_ALL_BUILDS.lock();
         all.retain(|used| Arc::strong_count(used) > 1);
         if all.insert(dir.into()) {
             if_unused()?;
         }
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).extend(all.get(dir).cloned());
+        self.0.lock().extend(all.get(dir).cloned());
         Ok(())
     }
 }

@@ -4,8 +4,9 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 use skep_engine::BuildCache;
 use skep_model::with_causes;
@@ -32,7 +33,7 @@ impl CachedDirectory {
 
 impl Drop for CachedDirectory {
     fn drop(&mut self) {
-        self.in_use.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.path);
+        self.in_use.lock().remove(&self.path);
     }
 }
 
@@ -49,7 +50,7 @@ impl ContextCache {
         }
         let path = self.dir.join(hex::encode(Sha256::digest(format!("{key}\0{name}"))));
         {
-            let mut in_use = self.in_use.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut in_use = self.in_use.lock();
             if !in_use.insert(path.clone()) {
                 return None;
             }
@@ -83,7 +84,7 @@ impl ContextCache {
     /// Removes a directory unless it is in use. Returns whether it was removed.
     fn remove_dir(&self, path: &Path) -> bool {
         // Lock the directory, so that no build starts to use it during the removal.
-        if !self.in_use.lock().unwrap_or_else(PoisonError::into_inner).insert(path.to_owned()) {
+        if !self.in_use.lock().insert(path.to_owned()) {
             return false;
         }
         let guard = CachedDirectory { path: path.to_owned(), in_use: self.in_use.clone() };

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skep_builder::{
     BuildClient, BuildError, BuildRecord, BuildRights, ContextSources, MAIN_CONTEXT, NamedContext, RootRights,
     build_for, remote,
@@ -108,13 +109,13 @@ impl std::ops::Deref for RunningJob {
 
 impl Drop for RunningJob {
     fn drop(&mut self) {
-        self.job.built.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.job.built.lock().clear();
         self.job.progress.end();
         let known = self.known.clone();
         let name = std::mem::take(&mut self.name);
         tokio::spawn(async move {
             tokio::time::sleep(KEEP_FINISHED_FOR).await;
-            known.lock().unwrap_or_else(PoisonError::into_inner).remove(&name);
+            known.lock().remove(&name);
         });
     }
 }
@@ -138,7 +139,7 @@ impl Jobs {
             built: Mutex::default(),
         });
         {
-            let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut known = self.known.lock();
             if known.len() >= JOBS_MAX {
                 return Err(Status::resource_exhausted(format!(
                     "the limit of {JOBS_MAX} concurrent builds is reached: try again later"
@@ -158,7 +159,7 @@ impl Jobs {
         let mut changed = self.changed.subscribe();
         let registered = async {
             loop {
-                if let Some(job) = self.known.lock().unwrap_or_else(PoisonError::into_inner).get(name) {
+                if let Some(job) = self.known.lock().get(name) {
                     return job.clone();
                 }
                 if changed.changed().await.is_err() {
@@ -174,7 +175,7 @@ impl Jobs {
 impl BuildJob {
     /// Returns the result with the given name.
     pub(super) fn built(&self, name: &str) -> BuildResult {
-        self.built.lock().unwrap_or_else(PoisonError::into_inner).get(name).cloned().unwrap_or_default()
+        self.built.lock().get(name).cloned().unwrap_or_default()
     }
 
     /// Runs a build with the given frontend attributes. Returns the name of its result.
@@ -250,7 +251,7 @@ impl BuildJob {
         if let Some(provenance) = &mut provenance {
             provenance.end(steps.clone());
         }
-        let mut built = self.built.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut built = self.built.lock();
         let name = format!("{}", built.len() + 1);
         built.insert(name.clone(), BuildResult { images, provenance, _record: steps });
         Ok(Some(name))

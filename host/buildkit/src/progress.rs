@@ -2,9 +2,9 @@
 //! how much data was transferred.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
+use parking_lot::{Mutex, MutexGuard};
 use sha2::{Digest as _, Sha256};
 use skep_builder::{BuildEvent, BuildStep};
 use skep_buildkit_protocol::{StatusResponse, Timestamp, Vertex, VertexLog, VertexStatus};
@@ -72,7 +72,7 @@ impl BuildProgress {
     }
 
     fn lock(&self) -> MutexGuard<'_, ProgressState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Marks the build as finished, so that readers stop after the last progress message.

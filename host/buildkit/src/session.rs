@@ -2,7 +2,7 @@
 //! builds.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use hyper::client::conn::http2::SendRequest;
 use hyper::rt::{Read, Write};
 use hyper::{HeaderMap, Request, Response, Uri};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use parking_lot::{Mutex, MutexGuard};
 use skep_builder::{BuildSession, SessionFuture};
 use skep_buildkit_protocol::secrets::GetSecretRequest;
 use skep_buildkit_protocol::secrets::secrets_client::SecretsClient;
@@ -61,7 +62,7 @@ pub(super) struct Session {
 
 impl Sessions {
     fn lock(&self) -> MutexGuard<'_, HashMap<String, Session>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 
     /// Registers a session and keeps it open until its connection ends.

@@ -8,10 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::{fs, io};
 
 use nix::mount::{MsFlags, mount};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use skep_host_files::mounts::{is_mounted, unmount, unmount_below};
 use skep_host_files::reserve::GuardedReader;
@@ -180,7 +181,7 @@ impl VolumeStore {
     pub(crate) fn get(&self, name: &str) -> Option<LocalVolume> {
         let bytes = fs::read(self.dir_of(name)?.join(RECORD)).ok()?;
         let damaged = |error: &_| {
-            if self.logged_damage.lock().expect("no thread panics while holding the lock").insert(name.to_owned()) {
+            if self.logged_damage.lock().insert(name.to_owned()) {
                 tracing::error!(volume = name, error = with_causes(&error), "ignored a volume: its record is damaged");
             }
         };
@@ -252,7 +253,7 @@ impl VolumeStore {
 
     /// Limits the size of a volume with a file system project quota, using a new project id.
     fn limit(&self, data_dir: &Path, bytes: u64) -> io::Result<()> {
-        let _guard = self.quota_lock.lock().expect("no thread panics while holding the lock");
+        let _guard = self.quota_lock.lock();
         let set_aside = fs::read_dir(self.dir.join(copies::COPIES)).into_iter().flatten();
         let entries = fs::read_dir(&self.dir)?.chain(set_aside).flatten();
         let others = entries.filter_map(|entry| fs::File::open(entry.path().join(DATA)).ok());
@@ -407,7 +408,7 @@ pub(crate) fn is_empty(volume: &Path) -> io::Result<bool> {
 fn filling_lock(dir: &fs::Metadata) -> Arc<Mutex<()>> {
     type LocksByInode = BTreeMap<(u64, u64), Arc<Mutex<()>>>;
     static LOCKS: Mutex<LocksByInode> = Mutex::new(BTreeMap::new());
-    let mut locks = LOCKS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut locks = LOCKS.lock();
     locks.retain(|_, lock| Arc::strong_count(lock) > 1);
     locks.entry((dir.dev(), dir.ino())).or_default().clone()
 }
@@ -427,7 +428,7 @@ pub(crate) fn populate_within(volume: &Path, from: &Path, guarded_dir: Option<&P
 
     // Replicas start together. Only one may copy, and the others must not start with half of the files.
     let lock = filling_lock(&fs::metadata(volume)?);
-    let _filling = lock.lock().unwrap_or_else(PoisonError::into_inner);
+    let _filling = lock.lock();
     if !is_empty(volume)? {
         return Ok(());
     }

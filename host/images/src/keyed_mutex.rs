@@ -1,8 +1,9 @@
 //! A set of asynchronous mutexes, one per key.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
 /// The lock of one key. Dropping it releases the lock.
@@ -14,7 +15,7 @@ pub struct KeyedMutex(Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>);
 
 impl KeyedMutex {
     fn mutex(&self, name: &str) -> Arc<tokio::sync::Mutex<()>> {
-        let mut mutexes = self.0.lock().expect("no thread panics while holding the lock");
+        let mut mutexes = self.0.lock();
         mutexes.retain(|_, mutex| mutex.strong_count() > 0);
         mutexes.get(name).and_then(Weak::upgrade).unwrap_or_else(|| {
             let mutex = Arc::default();

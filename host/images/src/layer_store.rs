@@ -9,10 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+use parking_lot::{Mutex, MutexGuard};
 use skep_errors::with_causes;
 use skep_host_files::disk;
 
@@ -66,7 +67,7 @@ impl LayerStore {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Digest, Unsynced>> {
-        self.unsynced.lock().expect("no thread panics while holding the lock")
+        self.unsynced.lock()
     }
 
     /// Returns the path of a layer's directory, which may not exist.

@@ -5,7 +5,9 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
 
 use crate::chunks::ChunkSet;
 use crate::digest::Digest;
@@ -37,17 +39,17 @@ impl PartialLayer {
 
     /// Returns the received chunks.
     pub(crate) fn received(&self) -> ChunkSet {
-        self.received.lock().expect("no thread panics while holding the lock").clone()
+        self.received.lock().clone()
     }
 
     /// Discards all chunks.
     pub(crate) fn clear(&self) {
-        *self.received.lock().expect("no thread panics while holding the lock") = ChunkSet::empty(self.layer.chunks());
+        *self.received.lock() = ChunkSet::empty(self.layer.chunks());
     }
 
     pub(crate) fn write(&self, chunk: u32, bytes: &[u8]) -> io::Result<()> {
         self.file.write_all_at(bytes, u64::from(chunk) * CHUNK_LEN)?;
-        self.received.lock().expect("no thread panics while holding the lock").insert(chunk);
+        self.received.lock().insert(chunk);
         Ok(())
     }
 
@@ -112,8 +114,8 @@ impl PartialLayers {
         self.lock().layers.get(&layer.digest).filter(|partial| partial.layer == *layer).cloned()
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Offers> {
-        self.0.lock().expect("no thread panics while holding the lock")
+    fn lock(&self) -> parking_lot::MutexGuard<'_, Offers> {
+        self.0.lock()
     }
 }
 

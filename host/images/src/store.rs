@@ -11,9 +11,11 @@ mod leases;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, Weak};
+use std::sync::Weak;
 use std::time::{Instant, SystemTime};
 use std::{fs, io};
+
+use parking_lot::Mutex;
 
 pub use documents::ManifestsAndConfigs;
 pub use leases::ImageLease;
@@ -266,8 +268,8 @@ impl ImageStore {
         }
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<Digest, Image>> {
-        self.images.lock().expect("no thread panics while holding the lock")
+    fn lock(&self) -> parking_lot::MutexGuard<'_, BTreeMap<Digest, Image>> {
+        self.images.lock()
     }
 
     pub fn list(&self) -> Vec<Image> {

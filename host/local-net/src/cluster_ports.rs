@@ -44,7 +44,7 @@ pub struct ClusterPorts {
 impl LocalNetworks {
     /// Returns the ports that containers cannot reach, or `None` outside of a cluster.
     pub fn cluster_ports(&self) -> Option<ClusterPorts> {
-        self.cluster_ports.lock().expect("no thread panics while holding the lock").clone()
+        self.cluster_ports.lock().clone()
     }
 
     /// Sets the ports that containers must not reach. They are also saved, because containers may
@@ -55,7 +55,7 @@ impl LocalNetworks {
             return Ok(());
         }
         let relayed = self.cluster_ports().unwrap_or_default().relayed;
-        self.cluster_ports.lock().expect("no thread panics while holding the lock").clone_from(&ports);
+        self.cluster_ports.lock().clone_from(&ports);
         if relayed != self.cluster_ports().unwrap_or_default().relayed {
             let (networks, leases) = (self.list().into_iter().map(|it| (it.id.clone(), it)), self.leases().clone());
             self.set_port_proxy(&networks.collect(), &leases).await;

@@ -51,7 +51,7 @@ impl LocalNetworks {
             );
         }
         let devices = devices(&networks);
-        if *self.allowed_in_firewalls.lock().expect("no thread panics while holding the lock") != devices {
+        if *self.allowed_in_firewalls.lock() != devices {
             self.update_other_firewalls(devices).await;
         }
         self.set_port_proxy(&networks, &leases).await;
@@ -66,12 +66,12 @@ impl LocalNetworks {
 
         // A firewall that cannot be read is already among the problems.
         let command = tokio::task::spawn_blocking(web_ports::command_to_open).await.ok().and_then(Result::ok).flatten();
-        *self.closed_web_ports.lock().expect("no thread panics while holding the lock") = command;
+        *self.closed_web_ports.lock() = command;
     }
 
     /// Returns the command that opens the ports 80 and 443, if a firewall of the host blocks them for all clients.
     pub fn closed_web_ports(&self) -> Option<&'static str> {
-        *self.closed_web_ports.lock().expect("no thread panics while holding the lock")
+        *self.closed_web_ports.lock()
     }
 
     async fn update_other_firewalls(&self, devices: BTreeSet<String>) {
@@ -90,7 +90,7 @@ impl LocalNetworks {
             *before = problems;
             changed
         });
-        *self.allowed_in_firewalls.lock().expect("no thread panics while holding the lock") = devices;
+        *self.allowed_in_firewalls.lock() = devices;
     }
 
     /// Updates the proxy process that listens on published ports.

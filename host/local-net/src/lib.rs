@@ -28,9 +28,11 @@ mod subnets;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::SystemTime;
 use std::{fs, io};
+
+use parking_lot::Mutex;
 
 pub use cluster_ports::ClusterPorts;
 pub use endpoint::{Endpoint, EndpointSpec, INTERFACE_NAME, MacAddress, ProviderEndpoint};
@@ -174,20 +176,20 @@ impl LocalNetworks {
         self.netns_dir.join(container)
     }
 
-    fn leases(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, AddressLease>> {
-        self.leases.lock().expect("no thread panics while holding the lock")
+    fn leases(&self) -> parking_lot::MutexGuard<'_, BTreeMap<String, AddressLease>> {
+        self.leases.lock()
     }
 
-    fn all(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, LocalNetwork>> {
-        self.all.lock().expect("no thread panics while holding the lock")
+    fn all(&self) -> parking_lot::MutexGuard<'_, BTreeMap<String, LocalNetwork>> {
+        self.all.lock()
     }
 
     pub fn provider(&self) -> Option<Arc<dyn NetworkProvider>> {
-        self.provider.lock().expect("no thread panics while holding the lock").clone()
+        self.provider.lock().clone()
     }
 
     pub fn set_provider(&self, provider: Option<Arc<dyn NetworkProvider>>) {
-        *self.provider.lock().expect("no thread panics while holding the lock") = provider;
+        *self.provider.lock() = provider;
     }
 
     /// Returns all local networks, sorted by id.
@@ -252,10 +254,7 @@ impl LocalNetworks {
         let endpoints = endpoints.iter().map(to_leased).collect();
         self.leases()
             .insert(container.to_owned(), AddressLease { endpoints, forward_address, ports, chosen_links: Vec::new() });
-        self.resolvers
-            .lock()
-            .expect("no thread panics while holding the lock")
-            .insert(container.to_owned(), resolvers.to_vec());
+        self.resolvers.lock().insert(container.to_owned(), resolvers.to_vec());
     }
 
     /// Returns the reason why a port of this host cannot be published, if there is one.
@@ -377,10 +376,7 @@ impl LocalNetworks {
             ports
         };
         let resolvers = container.resolvers.to_vec();
-        self.resolvers
-            .lock()
-            .expect("no thread panics while holding the lock")
-            .insert(container.id.to_owned(), resolvers);
+        self.resolvers.lock().insert(container.id.to_owned(), resolvers);
         let netns = self.create_netns(container).await?;
         let inside = Netlink::open_in(&netns).await?;
         let up = LinkUnspec::new_with_ifindex(LOOPBACK_INDEX).up().build();
@@ -456,7 +452,7 @@ impl LocalNetworks {
     /// this has already happened.
     pub async fn disconnect(&self, container: &str) -> io::Result<()> {
         let lease = self.leases().remove(container);
-        self.resolvers.lock().expect("no thread panics while holding the lock").remove(container);
+        self.resolvers.lock().remove(container);
         self.set_links(container, &[]);
         let rules = match &lease {
             Some(lease) if !lease.ports.is_empty() => self.write_rules().await,
@@ -479,7 +475,7 @@ impl LocalNetworks {
     pub fn set_links(&self, container: &str, specs: &[EndpointSpec]) {
         let linked = specs.iter().filter(|spec| !spec.links.is_empty());
         let all: BTreeMap<_, _> = linked.map(|spec| (spec.network.clone(), spec.links.clone())).collect();
-        let mut links = self.links.lock().expect("no thread panics while holding the lock");
+        let mut links = self.links.lock();
         if all.is_empty() {
             links.remove(container);
         } else {

@@ -34,7 +34,7 @@ impl LocalNetworks {
         let (zones, configs) = {
             let all = self.all();
             let leases = self.leases();
-            let resolvers = self.resolvers.lock().expect("no thread panics while holding the lock");
+            let resolvers = self.resolvers.lock();
             let mut zones = zones(&all, &leases);
             let links = self.links();
             let own: Vec<_> =
@@ -52,8 +52,8 @@ impl LocalNetworks {
         }
     }
 
-    fn links(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, LinksByNetwork>> {
-        self.links.lock().expect("no thread panics while holding the lock")
+    fn links(&self) -> parking_lot::MutexGuard<'_, BTreeMap<String, LinksByNetwork>> {
+        self.links.lock()
     }
 
     /// Returns the containers whose DNS server the network provider runs, because they are also

@@ -34,7 +34,7 @@ pub async fn repair_interfaces<T: Send + Sync + 'static>(owner: Weak<T>, network
 impl LocalNetworks {
     /// Returns what other programs have changed since the daemon started, each with the time of its last repair.
     pub fn repairs(&self) -> Vec<(String, SystemTime)> {
-        Vec::from_iter(self.repairs.lock().expect("no thread panics while holding the lock").clone())
+        Vec::from_iter(self.repairs.lock().clone())
     }
 
     /// `mesh_index` is the index that the interface to the overlay networks had at the last check.
@@ -103,7 +103,7 @@ impl LocalNetworks {
     fn record_repairs(&self, differences: Vec<String>) {
         for difference in differences {
             tracing::warn!(difference, "restored a network setting: another program had changed it");
-            self.repairs.lock().expect("no thread panics while holding the lock").insert(difference, SystemTime::now());
+            self.repairs.lock().insert(difference, SystemTime::now());
         }
     }
 }

@@ -5,9 +5,10 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::{fs, io};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use skep_errors::with_causes;
 use skep_host_files::disk;
@@ -86,7 +87,7 @@ impl RoutingGuard {
 
     /// Returns why neighbours can use the host as a router, unless it is meant to be one.
     pub fn problem(&self) -> Option<String> {
-        self.problem.lock().expect("no thread panics while holding the lock").clone()
+        self.problem.lock().clone()
     }
 
     /// Adapts the rules to the current interfaces and firewalls.
@@ -97,7 +98,7 @@ impl RoutingGuard {
     /// Like [`refresh`](Self::refresh), but only reads the firewalls if something may have changed without an event.
     pub(super) async fn poll(self: Arc<Self>) {
         let poll = move || {
-            let written = self.written.lock().expect("no thread panics while holding the lock").clone();
+            let written = self.written.lock().clone();
             let has_same_uplinks = uplinks::passages().is_ok_and(|passages| passages == written);
             let is_unknown = families().any(|family| self.routing(family) == Routing::Unknown) && written.len() > 1;
             if !has_same_uplinks || is_unknown || uplinks::has_legacy_rules() || self.problem().is_some() {
@@ -112,7 +113,7 @@ impl RoutingGuard {
         if guarded.is_empty() {
             return;
         }
-        let mut written = self.written.lock().expect("no thread panics while holding the lock");
+        let mut written = self.written.lock();
         let describe = |error: io::Error| format!("Skep cannot keep this host from routing: {}", with_causes(&error));
         let problem = match uplinks::passages() {
             Ok(passages) => {
@@ -125,7 +126,7 @@ impl RoutingGuard {
             Err(error) => Some(describe(error)),
         };
 
-        let mut known = self.problem.lock().expect("no thread panics while holding the lock");
+        let mut known = self.problem.lock();
         if let Some(problem) = problem.as_ref().filter(|_| problem != *known) {
             tracing::warn!(problem, "this host may route for its neighbours");
         }

@@ -5,8 +5,10 @@ use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+
+use parking_lot::Mutex;
 
 use crate::names::{FileName, Gap, LogName, Millis, SegmentId};
 use crate::segment::LEN_MAX;
@@ -131,7 +133,7 @@ impl Archive {
 
     /// Adds a file. After a power cut, it is either complete or missing.
     pub(crate) fn store(&self, log: &LogName, name: FileName, bytes: &[u8]) -> io::Result<()> {
-        let _guard = self.storing.lock().expect("no thread panics while holding the lock");
+        let _guard = self.storing.lock();
         let partial = self.dir.join(PARTIAL_FILE);
         let mut file = create(&partial)?;
         if let Err(error) = file.write_all(bytes).and_then(|()| file.sync_data()) {

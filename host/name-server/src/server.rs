@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hickory_proto::op::ResponseCode;
+use parking_lot::RwLock;
 use skep_encoding::{Decode, Encode};
 use skep_host_net::Netns;
 use skep_host_net::nfnetlink::{Batch, commit};
@@ -85,7 +86,7 @@ impl<K> std::fmt::Debug for NameServers<K> {
 impl<K: Ord + Clone + Send + Sync + 'static> NameServers<K> {
     /// Changes a zone. Does nothing if it does not exist.
     pub fn change(&self, id: &K, change: impl FnOnce(&mut Zone)) {
-        let mut zones = self.zones.write().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut zones = self.zones.write();
         if let Some(zone) = zones.get_mut(id) {
             change(Arc::make_mut(zone));
         }
@@ -99,7 +100,7 @@ impl<K: Ord + Clone + Send + Sync + 'static> NameServers<K> {
         wanted: &BTreeMap<String, NameServerConfig<K>>,
     ) -> Vec<(String, io::Error)> {
         {
-            let mut zones = self.zones.write().unwrap_or_else(std::sync::PoisonError::into_inner);
+            let mut zones = self.zones.write();
             zones.retain(|id, _| wanted_zones.contains_key(id));
             for (id, zone) in wanted_zones {
                 if zones.get(id).is_none_or(|current| **current != *zone) {
@@ -236,12 +237,12 @@ impl<K: Ord + Clone + Send + Sync + 'static> Server<K> {
     }
 
     fn config(&self) -> Arc<NameServerConfig<K>> {
-        self.config.read().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
+        self.config.read().clone()
     }
 
     /// Changes the settings of the server.
     fn configure(&self, wanted: &NameServerConfig<K>) {
-        let mut config = self.config.write().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut config = self.config.write();
         if **config != *wanted {
             *config = Arc::new(wanted.clone());
         }
@@ -314,7 +315,7 @@ impl<K: Ord + Clone + Send + Sync + 'static> Server<K> {
 
     fn answer(&self, query: &[u8], transport: Transport) -> Answer {
         let zones: Vec<Arc<Zone>> = {
-            let zones = self.zones.read().unwrap_or_else(std::sync::PoisonError::into_inner);
+            let zones = self.zones.read();
             self.config().networks.iter().filter_map(|network| zones.get(network).cloned()).collect()
         };
         let zones: Vec<&Zone> = zones.iter().map(AsRef::as_ref).collect();

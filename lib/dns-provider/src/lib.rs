@@ -19,9 +19,9 @@ mod script;
 mod tcp;
 
 use std::collections::BTreeSet;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use skep_secret_bytes::SecretBytes;
 
 use crate::cloudflare::Cloudflare;
@@ -113,7 +113,7 @@ impl Provider {
         let find = |zones: &[Zone]| {
             zones.iter().filter(|zone| zone.contains(name)).max_by_key(|zone| zone.name.len()).cloned()
         };
-        let cached = || self.zones.lock().expect("no thread panics while holding the lock");
+        let cached = || self.zones.lock();
         if let Some(zone) =
             cached().as_ref().filter(|(_, at)| at.elapsed() < ZONES_LIFETIME).and_then(|(zones, _)| find(zones))
         {

@@ -1,8 +1,8 @@
 //! A client for HTTP APIs that use JSON and a bearer token.
 
-use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use reqwest::header::RETRY_AFTER;
 use reqwest::{Client, Method, RequestBuilder, StatusCode, Url};
 use serde::de::DeserializeOwned;
@@ -116,7 +116,7 @@ impl Api {
     }
 
     fn budget(&self) -> MutexGuard<'_, RequestBudget> {
-        self.budget.lock().expect("no thread panics while holding the lock")
+        self.budget.lock()
     }
 
     async fn build_client(&self) -> Result<Client, Error> {

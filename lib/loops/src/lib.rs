@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 /// The default time without a successful round after which a busy loop is stuck. Single failures are normal.
@@ -47,7 +48,7 @@ impl Loops {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<&'static str, Attempts>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -2,9 +2,10 @@
 //! is: linearizable reads, adding Raft members, and starting and stopping the leader's work.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use skep_csi::Drivers;
 use skep_manager_core::control::{Command, RequestId};
 use skep_manager_core::outcome::{ControlError, Outcome};
@@ -103,7 +104,7 @@ impl ManagerContext {
 
     /// Returns the dispatcher, or `None` if this manager is not the leader.
     pub(crate) fn dispatcher(&self) -> Option<Dispatcher> {
-        self.dispatcher.lock().expect("no thread panics while holding the lock").clone()
+        self.dispatcher.lock().clone()
     }
 
     /// Checks whether `peer` may make a call, based on this manager's copy of the cluster state.
@@ -412,6 +413,6 @@ impl ManagerContext {
     }
 
     fn set_dispatcher(&self, dispatcher: Option<Dispatcher>) {
-        *self.dispatcher.lock().expect("no thread panics while holding the lock") = dispatcher;
+        *self.dispatcher.lock() = dispatcher;
     }
 }

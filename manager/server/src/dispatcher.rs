@@ -27,13 +27,14 @@ mod writes;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use assignments::SentAssignments;
 use inboxes::Inboxes;
 use network_objects::{NetworkObjectChanges, SentObjects};
 use node_description::{check_keys, read_description};
+use parking_lot::Mutex;
 use sessions::{Claim, Session, Sessions};
 use skep_loops::Loop;
 use skep_manager_core::nodes::trust;
@@ -191,12 +192,12 @@ impl Dispatcher {
         }
     }
 
-    fn deadlines(&self) -> std::sync::MutexGuard<'_, BTreeMap<NodeId, Deadline>> {
-        self.deadlines.lock().expect("no thread panics while holding the lock")
+    fn deadlines(&self) -> parking_lot::MutexGuard<'_, BTreeMap<NodeId, Deadline>> {
+        self.deadlines.lock()
     }
 
-    fn sessions(&self) -> std::sync::MutexGuard<'_, Sessions> {
-        self.sessions.lock().expect("no thread panics while holding the lock")
+    fn sessions(&self) -> parking_lot::MutexGuard<'_, Sessions> {
+        self.sessions.lock()
     }
 
     /// Wakes the sessions that the changes of the store concern. Runs while this manager is the leader.
@@ -529,7 +530,7 @@ impl Dispatcher {
 
     /// Writes a node, unless that would change nothing.
     async fn change_node(&self, id: NodeId, change: impl Fn(&Node) -> Result<Node, Status>) -> Result<(), Status> {
-        let unfinished = || self.unfinished_changes.lock().expect("no thread panics while holding the lock");
+        let unfinished = || self.unfinished_changes.lock();
         let number = unfinished().get(&id).map_or(0, |earlier| earlier + 1);
         unfinished().insert(id, number);
         // An earlier write may still be in the log, and would overwrite the node later. So write even if the stored node

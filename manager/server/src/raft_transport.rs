@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use skep_model::node::RaftMember;
 use skep_raft_store::{Frames, PeerError, Peers, RpcKind, Store};
 use skep_rpc::grpc::RaftMessage;
@@ -123,18 +124,18 @@ impl RaftTransport {
 
     /// Returns whether the manager at `addr` has answered the last call, even if with a refusal.
     pub(crate) fn answers(&self, addr: &str) -> bool {
-        let failing = self.failing.lock().expect("no thread panics while holding the lock");
+        let failing = self.failing.lock();
         failing.get(addr).is_none_or(|peer| peer.is_refused)
     }
 
     /// Sends all further messages for a member to `addr`.
     pub(crate) fn set_address(&self, raft_id: u64, addr: &str) {
-        self.moved.lock().expect("no thread panics while holding the lock").insert(raft_id, addr.to_owned());
+        self.moved.lock().insert(raft_id, addr.to_owned());
     }
 
     /// Returns the member with its current address.
     pub(crate) fn locate(&self, raft_id: u64, addr: &str) -> RaftMember {
-        let moved = self.moved.lock().expect("no thread panics while holding the lock");
+        let moved = self.moved.lock();
         RaftMember { raft_id, addr: moved.get(&raft_id).map_or(addr, String::as_str).to_owned() }
     }
 
@@ -146,7 +147,7 @@ impl RaftTransport {
     /// change is logged once, not for every call. Outages shorter than [`SHORT_INTERRUPTION`] are
     /// not logged.
     fn log_change<T>(&self, addr: &str, called: &Result<T, CallFailure>) {
-        let mut failing = self.failing.lock().expect("no thread panics while holding the lock");
+        let mut failing = self.failing.lock();
         let Err(CallFailure { error, is_refused }) = called else {
             if failing.remove(addr).is_some_and(|failing| failing.logged.is_some()) {
                 tracing::info!(manager = addr, "a manager is reachable again");

@@ -8,9 +8,11 @@ use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 pub use anonymous::{AnonymousPeer, AnonymousPeers, AnonymousStream};
 use anonymous::{ConnectionQuota, replaced};
@@ -254,7 +256,7 @@ impl ManagerKeys {
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let certificate = certificate.ok_or_else(|| io::Error::other("the server has no certificate"))?;
         let server = PeerIdentity::from_certificate(certificate).map_err(io::Error::other)?;
-        let current = self.0.lock().expect("no thread panics while holding the lock").get(&server.node()).copied();
+        let current = self.0.lock().get(&server.node()).copied();
         check_key(&server, current).map_err(|status| io::Error::other(status.message()))
     }
 }
@@ -294,7 +296,7 @@ impl Channels {
     /// Makes the channels refuse the keys that the manager `node` had before `key`. If its key has changed, drops the channel
     /// to its address `addr`.
     pub(crate) fn expect_key(&self, node: NodeId, addr: &str, key: NodeKey) {
-        let before = self.keys.0.lock().expect("no thread panics while holding the lock").insert(node, key);
+        let before = self.keys.0.lock().insert(node, key);
         if before.is_some_and(|before| before != key) {
             self.forget(addr);
         }
@@ -308,7 +310,7 @@ impl Channels {
     /// Fails if the node's own certificate or key cannot be used. An unreachable manager only fails the calls on the
     /// channel.
     pub fn to(&self, addr: &str) -> Result<ManagerChannel, TlsError> {
-        let mut open = self.open.lock().expect("no thread panics while holding the lock");
+        let mut open = self.open.lock();
         let certificate = self.tls.peer();
         if let Some((channel, _)) = open.get(addr).filter(|(_, used)| *used == certificate) {
             return Ok(channel.clone());
@@ -330,7 +332,7 @@ impl Channels {
 
     /// Drops a channel. The next use opens a new connection.
     pub fn forget(&self, addr: &str) {
-        self.open.lock().expect("no thread panics while holding the lock").remove(addr);
+        self.open.lock().remove(addr);
     }
 }
 

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use skep_model::project::UsedValues;
 
 use crate::host::FileReader;
@@ -34,7 +35,7 @@ impl Usage {
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, UsedValues> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

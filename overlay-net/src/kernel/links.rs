@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsRawFd as _;
-use std::sync::{Mutex, MutexGuard};
 
+use parking_lot::{Mutex, MutexGuard};
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags};
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute};
 use rtnetlink::packet_route::route::RouteScope;
@@ -97,7 +97,7 @@ impl VethManager {
     }
 
     fn indexes(&self) -> MutexGuard<'_, BTreeMap<String, u32>> {
-        self.indexes.lock().expect("no thread panics while holding the lock")
+        self.indexes.lock()
     }
 
     /// Returns the index of an interface, or `None` if it does not exist.

@@ -6,13 +6,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use boringtun::noise::Tunn;
 use boringtun::noise::rate_limiter::RateLimiter;
 use boringtun::x25519::{PublicKey, StaticSecret};
+use parking_lot::{Mutex, MutexGuard};
 use skep_model::{IpSubnet, NodeId, SecretBytes};
 
 use super::headers;
@@ -120,7 +121,7 @@ impl TunnelPair {
             TunnelDirection::Outbound => &self.outbound,
             TunnelDirection::Inbound => &self.inbound,
         };
-        tunnel.lock().expect("no thread panics while holding the lock")
+        tunnel.lock()
     }
 
     fn last_handshake(&self) -> Option<Duration> {
@@ -191,15 +192,14 @@ impl TunnelPeer {
     }
 
     pub(crate) fn endpoint(&self) -> SocketAddr {
-        *self.state.endpoint.lock().expect("no thread panics while holding the lock")
+        *self.state.endpoint.lock()
     }
 
     /// When the peer starts a handshake, this node also starts one of its own. Returns whether the
     /// rate limit allows that now. If so, records the attempt.
     pub(crate) fn may_answer_handshake(&self) -> bool {
         let handshake = self.preferred().and_then(|pair| pair.last_handshake());
-        let mut handshake_answered =
-            self.state.handshake_answered.lock().expect("no thread panics while holding the lock");
+        let mut handshake_answered = self.state.handshake_answered.lock();
         let is_fresh = handshake.is_some_and(|since| since < HANDSHAKE_INTERVAL_MIN)
             || handshake_answered.is_some_and(|at| at.elapsed() < HANDSHAKE_INTERVAL_MIN);
         if !is_fresh {
@@ -210,18 +210,18 @@ impl TunnelPeer {
 
     /// Returns the address that the managers have announced.
     fn announced(&self) -> SocketAddr {
-        *self.state.announced.lock().expect("no thread panics while holding the lock")
+        *self.state.announced.lock()
     }
 
     /// Stores a new address that the managers have announced, and uses it for sending.
     fn announce(&self, endpoint: SocketAddr) {
-        *self.state.announced.lock().expect("no thread panics while holding the lock") = endpoint;
+        *self.state.announced.lock() = endpoint;
         self.set_endpoint(endpoint);
     }
 
     /// Changes the address to which packets are sent.
     pub(crate) fn set_endpoint(&self, endpoint: SocketAddr) {
-        *self.state.endpoint.lock().expect("no thread panics while holding the lock") = endpoint;
+        *self.state.endpoint.lock() = endpoint;
     }
 
     pub(crate) fn count_sent(&self, bytes: usize) {
@@ -233,12 +233,12 @@ impl TunnelPeer {
     }
 
     pub(crate) fn record_pong(&self, probe_bytes: u16) {
-        *self.state.answered.lock().expect("no thread panics while holding the lock") = Some(Instant::now());
+        *self.state.answered.lock() = Some(Instant::now());
         self.path_mtu().handle_answer(probe_bytes);
     }
 
     fn path_mtu(&self) -> MutexGuard<'_, PathMtu> {
-        self.state.path_mtu.lock().expect("no thread panics while holding the lock")
+        self.state.path_mtu.lock()
     }
 
     /// Returns the sizes of the probes to send on this timer tick. A silent peer gets none.
@@ -264,7 +264,7 @@ impl TunnelPeer {
     /// Returns the time since the peer last answered a ping, or since the peer was added if it has
     /// never answered.
     fn silence(&self) -> Duration {
-        let answered = *self.state.answered.lock().expect("no thread panics while holding the lock");
+        let answered = *self.state.answered.lock();
         answered.unwrap_or(self.state.known_since).elapsed()
     }
 

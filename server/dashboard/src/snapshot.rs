@@ -3,10 +3,11 @@
 //! It comes from this manager's own copy of the store, so the pages also work without a leader.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use axum::http::StatusCode;
+use parking_lot::{Mutex, MutexGuard};
 use skep_http::{DaemonState, NodeLoads};
 use skep_manager::Manager;
 use skep_manager_core::problems;
@@ -74,7 +75,7 @@ struct Answers {
 pub(crate) struct Snapshots(Mutex<(Option<Arc<Snapshot>>, Answers)>);
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("no thread panics while holding the lock")
+    mutex.lock()
 }
 
 pub(crate) async fn manager(daemon: &DaemonState) -> Result<Manager, Failure> {

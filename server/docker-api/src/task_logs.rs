@@ -3,7 +3,7 @@
 //! They do not come from the archive: Docker's CLI looks up the task of each line, and fails if that is gone.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use axum::body::Body;
@@ -11,6 +11,7 @@ use axum::extract::Path;
 use axum::http::Method;
 use axum::response::{IntoResponse as _, Response};
 use futures::StreamExt as _;
+use parking_lot::Mutex;
 use skep_engine::log_attributes;
 use skep_http::query::Query;
 use skep_http::state::DaemonState;
@@ -303,7 +304,7 @@ impl TaskLogReader {
     /// Sends a warning that applies to all tasks of the node, unless another task has just sent one.
     async fn warn_about_node(&self, problem: &str, reason: &str) {
         {
-            let mut warned = self.relay.warned.lock().expect("no thread panics while holding the lock");
+            let mut warned = self.relay.warned.lock();
             if warned.get(&self.node).is_some_and(|time| time.elapsed() < WARNING_INTERVAL) {
                 return;
             }

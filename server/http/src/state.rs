@@ -6,10 +6,11 @@ pub(crate) mod images;
 pub(crate) mod links;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use hyper::upgrade::OnUpgrade;
+use parking_lot::{Mutex, MutexGuard};
 use skep_api_types::monitoring::MetricValues;
 use skep_buildkit::BuildKit;
 use skep_config::DaemonConfig;
@@ -133,13 +134,12 @@ impl DaemonState {
     /// Applies the settings of `config` that need no restart.
     pub fn reload(&self, config: &DaemonConfig) {
         self.engine.images().set_registries(config.registries.clone());
-        *self.reloadable.lock().expect("no thread panics while holding the lock") =
-            ReloadableSettings::from_config(config);
+        *self.reloadable.lock() = ReloadableSettings::from_config(config);
         self.engine.events().emit_for_daemon("reload", &self.id, self.attributes());
     }
 
     pub fn reloadable(&self) -> ReloadableSettings {
-        self.reloadable.lock().expect("no thread panics while holding the lock").clone()
+        self.reloadable.lock().clone()
     }
 
     /// Returns the current settings as the attributes of a `reload` event.
@@ -186,6 +186,6 @@ pub struct OfferedAgents(Mutex<BTreeMap<String, OnUpgrade>>);
 
 impl OfferedAgents {
     pub fn lock(&self) -> MutexGuard<'_, BTreeMap<String, OnUpgrade>> {
-        self.0.lock().expect("no thread panics while holding the lock")
+        self.0.lock()
     }
 }

@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use skep_csi::Drivers;
 use skep_engine::Engine;
 use skep_manager::transport::Channels;
@@ -214,7 +215,7 @@ impl ActiveNode {
     }
 
     pub fn state(&self) -> NodeStateFile {
-        self.state.lock().expect("no thread panics while holding the lock").clone()
+        self.state.lock().clone()
     }
 
     pub fn manager(&self) -> Option<Manager> {
@@ -223,11 +224,11 @@ impl ActiveNode {
 
     /// Returns why this node's manager is not running although it should.
     pub fn manager_failure(&self) -> Option<String> {
-        self.failure.lock().expect("no thread panics while holding the lock").clone()
+        self.failure.lock().clone()
     }
 
     pub(super) fn set_failure(&self, failure: Option<String>) {
-        *self.failure.lock().expect("no thread panics while holding the lock") = failure;
+        *self.failure.lock() = failure;
     }
 
     pub fn exits(&self) -> &skep_worker::TaskExits {
@@ -249,7 +250,7 @@ impl ActiveNode {
 
     /// Returns the reason why the managers refuse this node: it was removed, is too old, or is a copy.
     pub fn rejection_reason(&self) -> Option<String> {
-        self.rejection_reason.lock().expect("no thread panics while holding the lock").clone()
+        self.rejection_reason.lock().clone()
     }
 
     /// Returns whether the node has had a session with a leader since the daemon started.
@@ -258,7 +259,7 @@ impl ActiveNode {
     }
 
     fn change_state(&self, change: impl FnOnce(&mut NodeStateFile)) {
-        let mut state = self.state.lock().expect("no thread panics while holding the lock");
+        let mut state = self.state.lock();
         change(&mut state);
         if let Err(error) = state.save(&self.dir) {
             tracing::error!(dir = %self.dir.display(), error = with_causes(&error), "cannot save the node's state");
@@ -267,7 +268,7 @@ impl ActiveNode {
 
     /// Records that the cluster has all objects of its backup.
     pub(super) fn finish_restore(&self) -> std::io::Result<()> {
-        let mut state = self.state.lock().expect("no thread panics while holding the lock");
+        let mut state = self.state.lock();
         state.is_restoring = false;
         state.save(&self.dir)
     }
@@ -424,7 +425,7 @@ impl ActiveNode {
                 None => return,
                 Some(AgentEvent::Managers { addrs, ids }) => {
                     self.has_connected.store(true, Ordering::Relaxed);
-                    *self.rejection_reason.lock().expect("no thread panics while holding the lock") = None;
+                    *self.rejection_reason.lock() = None;
                     self.bulk.set_managers(ids.clone());
                     self.bulk.moved_managers().known.send_replace(ids.clone());
                     self.bulk.set_manager_addrs(addrs.clone());
@@ -446,7 +447,7 @@ impl ActiveNode {
                     if self.rejection_reason().as_ref() != Some(&reason) {
                         tracing::error!(reason, "the cluster rejected this node");
                     }
-                    *self.rejection_reason.lock().expect("no thread panics while holding the lock") = Some(reason);
+                    *self.rejection_reason.lock() = Some(reason);
                 }
             }
         }

@@ -2,8 +2,9 @@
 //! state and keep the latest ones.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use skep_model::{CsiVolumeSpec, Object, ServiceMode, Timestamp};
 use skep_raft_store::{Change, Commit};
 use tokio::sync::broadcast::Receiver;
@@ -155,7 +156,7 @@ impl EventLog {
     }
 
     fn record(&self, events: Vec<SwarmEvent>) {
-        let mut past = self.past.lock().expect("no thread panics while holding the lock");
+        let mut past = self.past.lock();
         past.extend(events);
         let too_many = past.len().saturating_sub(EVENTS_MAX);
         past.drain(..too_many);
@@ -163,7 +164,7 @@ impl EventLog {
 
     /// Returns the recorded events since a time.
     pub fn since(&self, at: Timestamp) -> Vec<SwarmEvent> {
-        let past = self.past.lock().expect("no thread panics while holding the lock");
+        let past = self.past.lock();
         past.iter().filter(|event| event.at >= at).cloned().collect()
     }
 }

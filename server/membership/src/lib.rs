@@ -22,8 +22,10 @@ mod state;
 
 use std::num::NonZeroU8;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 pub use active::ActiveNode;
 use active::AutolockKeys;
@@ -365,11 +367,11 @@ impl Swarm {
     /// Returns the reason why this member of a cluster runs neither a manager nor an agent. Returns
     /// `None` if the node is running or is not in a cluster.
     pub fn inactive(&self) -> Option<Inactive> {
-        self.inactive.lock().expect("no thread panics while holding the lock").clone()
+        self.inactive.lock().clone()
     }
 
     fn set_inactive(&self, inactive: Option<Inactive>) {
-        *self.inactive.lock().expect("no thread panics while holding the lock") = inactive;
+        *self.inactive.lock() = inactive;
     }
 
     fn lock_file(&self) -> PathBuf {

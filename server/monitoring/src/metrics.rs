@@ -101,7 +101,7 @@ fn nodes_with(tables: &Tables, MetricQuery { kind, name, .. }: &MetricQuery) -> 
 
 /// Returns the known loads at once, and asks the nodes for new ones if these are old.
 pub fn node_loads(state: &Arc<DaemonState>, tables: &Tables) -> NodeLoads {
-    let mut cache = state.loads.0.lock().expect("no thread panics while holding the lock");
+    let mut cache = state.loads.0.lock();
     if cache.1.is_none_or(|asked| asked.elapsed() >= INTERVAL) {
         cache.1 = Some(Instant::now());
         let state = state.clone();
@@ -109,7 +109,7 @@ pub fn node_loads(state: &Arc<DaemonState>, tables: &Tables) -> NodeLoads {
         tokio::spawn(async move {
             let answers = node_calls::ask_all::<Option<MetricValues>>(&state, nodes, "/skep/v1/metrics/load", 1).await;
             let loads = answers.into_iter().filter_map(|(node, lines)| Some((node.id, lines?.pop()??))).collect();
-            state.loads.0.lock().expect("no thread panics while holding the lock").0 = Arc::new(loads);
+            state.loads.0.lock().0 = Arc::new(loads);
         });
     }
     cache.0.clone()

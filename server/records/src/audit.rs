@@ -4,8 +4,8 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use skep_api_types::team::AuditEntry;
 
 /// The size in bytes at which the file replaces its predecessor, whose entries are then lost.
@@ -30,7 +30,7 @@ impl AuditFile {
     pub fn add(&self, entry: &AuditEntry) -> io::Result<()> {
         // The line break comes first, because a full disk may have cut off the last entry.
         let line = format!("\n{}", serde_json::to_string(entry)?);
-        let mut writing = self.writing.lock().expect("no thread panics while holding the lock");
+        let mut writing = self.writing.lock();
         // A user may have renamed or deleted the file.
         let at_path = fs::metadata(&self.path).ok();
         let (mut file, inode) = match writing.take() {

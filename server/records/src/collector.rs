@@ -1,10 +1,10 @@
 //! Measures the node, the containers of its tasks, and its routes.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Mutex;
 use std::time::Instant;
 use std::{fs, io};
 
+use parking_lot::Mutex;
 use skep_api_types::monitoring::{MetricKind, MetricRange, MetricValues, Series};
 use skep_engine::{ContainerState, Engine};
 use skep_manager_core::routes::route_errors::{Responses, RouteTraffic};
@@ -66,8 +66,8 @@ impl Collector {
         &self.history
     }
 
-    fn state(&self) -> std::sync::MutexGuard<'_, State> {
-        self.state.lock().expect("no thread panics while holding the lock")
+    fn state(&self) -> parking_lot::MutexGuard<'_, State> {
+        self.state.lock()
     }
 
     /// Returns the latest sample of the node.

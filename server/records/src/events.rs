@@ -1,7 +1,6 @@
 //! Appends the events of the cluster to this node's archive.
 
-use std::sync::Mutex;
-
+use parking_lot::Mutex;
 use skep_log_archive::{Archive, Destination, LogKind, LogName, Source, Writer};
 use skep_model::history::HistoryEvent;
 
@@ -18,7 +17,7 @@ impl EventWriter {
 
     /// Appends events. Does not wait for the disk.
     pub fn add(&self, events: impl IntoIterator<Item = HistoryEvent>) {
-        let mut writer = self.0.lock().expect("no thread panics while holding the lock");
+        let mut writer = self.0.lock();
         for event in events {
             let line = serde_json::to_string(&event).expect("an event is always JSON") + "\n";
             writer.add(false, line.as_bytes(), event.time.into());

@@ -6,9 +6,9 @@
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use skep_manager_core::applications::failing_requests::{RequestSample, Requests, SAMPLE_PERIOD, SAMPLES_MAX};
 use skep_model::Timestamp;
 use skep_proxy::RequestRecord;
@@ -77,7 +77,7 @@ impl RecentPages {
 
 impl RequestTally {
     fn tallies(&self) -> MutexGuard<'_, Tallies> {
-        self.0.lock().expect("no thread panics while holding the lock")
+        self.0.lock()
     }
 
     pub fn add(&self, records: &[RequestRecord]) {

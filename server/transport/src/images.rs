@@ -3,13 +3,14 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
+use parking_lot::Mutex;
 use quinn::{Connection, RecvStream, SendStream};
 use skep_images::digest::Digest;
 use skep_images::sharing::{CHUNK_LEN, DOCUMENTS_LEN_MAX, ImagePeer, LayerChunk, SharedLayer};
@@ -198,7 +199,7 @@ impl BulkEndpoint {
 
     /// Returns clients that fetch the ticket's image from other nodes. Reuses existing connections.
     pub(super) fn image_peers(&self, sources: Vec<ImageSource>, ticket: &ImageTicket) -> Vec<Arc<dyn ImagePeer>> {
-        let mut peers = self.images.peers.lock().expect("no thread panics while holding the lock");
+        let mut peers = self.images.peers.lock();
         peers.retain(|_, peer| peer.strong_count() > 0);
         let client = |source: ImageSource| {
             let known = peers.get(&source.node).and_then(Weak::upgrade).filter(|known| known.source == source);
@@ -225,7 +226,7 @@ impl BulkEndpoint {
     /// empty. A manager only answers for images that this node's tasks use, and a single manager
     /// may not know this node's newest task yet.
     async fn ask_managers(&self, image: &str) -> Sources {
-        let managers = self.manager_addrs.lock().expect("no thread panics while holding the lock").clone();
+        let managers = self.manager_addrs.lock().clone();
         let ask = async |addr: String| {
             let connection = self.connect_to_manager(&addr, ALPN).await?;
             let request = ImageRequest::Sources { image: image.to_owned() };

@@ -23,7 +23,7 @@ mod work;
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -32,6 +32,7 @@ pub use distribution::FetchOrder;
 use images::ImageTraffic;
 pub use moves::MovedManagers;
 use nix::sys::socket::{setsockopt, sockopt};
+use parking_lot::Mutex;
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use quinn::{ClientConfig, Connection, Endpoint, RecvStream, SendStream, ServerConfig, TransportConfig};
 use skep_engine::Engine;
@@ -161,24 +162,24 @@ impl BulkEndpoint {
     /// Also starts or stops copying the images of services to this node.
     pub fn set_store(&self, store: Option<Store>) {
         let applied = store.as_ref().map(Store::applied);
-        *self.store.lock().expect("no thread panics while holding the lock") = store;
+        *self.store.lock() = store;
         let copying = applied.map(|applied| AbortOnDropHandle::new(tokio::spawn(self.clone().copy_images(applied))));
-        *self.copying.lock().expect("no thread panics while holding the lock") = copying;
+        *self.copying.lock() = copying;
     }
 
     /// Sets the IDs of the managers, so that the endpoint accepts their requests. Only a worker
     /// uses this list: a manager reads the IDs from its store.
     pub fn set_managers(&self, managers: BTreeSet<NodeId>) {
-        *self.managers.lock().expect("no thread panics while holding the lock") = managers;
+        *self.managers.lock() = managers;
     }
 
     /// Sets the control addresses of the managers. This node asks them which nodes have an image.
     pub fn set_manager_addrs(&self, addrs: Vec<String>) {
-        *self.manager_addrs.lock().expect("no thread panics while holding the lock") = addrs;
+        *self.manager_addrs.lock() = addrs;
     }
 
     fn store(&self) -> Option<Store> {
-        self.store.lock().expect("no thread panics while holding the lock").clone()
+        self.store.lock().clone()
     }
 
     /// Returns an error if the peer does not currently have the permission `required`.
@@ -187,7 +188,7 @@ impl BulkEndpoint {
         match self.store() {
             Some(store) => check_role(Some(peer), required, ManagerList::Tables(&store.view()), now),
             None => {
-                let managers = self.managers.lock().expect("no thread panics while holding the lock");
+                let managers = self.managers.lock();
                 check_role(Some(peer), required, ManagerList::Managers(&managers), now)
             }
         }

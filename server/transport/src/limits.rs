@@ -1,9 +1,10 @@
 //! Limits the connections, memory and bandwidth that other nodes can use on this node.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skep_model::NodeId;
 use tokio::time::Instant;
 
@@ -23,7 +24,7 @@ impl PerNodeLimit {
     /// Acquires a permit for one operation of `node`. The operation counts towards the limits until
     /// the permit is dropped. Returns `None` if a limit is reached.
     pub(super) fn acquire(self: &Arc<Self>, node: NodeId) -> Option<Permit> {
-        let mut counts = self.counts.lock().expect("no thread panics while holding the lock");
+        let mut counts = self.counts.lock();
         let is_free = counts.values().sum::<usize>() < self.total_max;
         let count = counts.entry(node).or_default();
         if !is_free || *count >= self.node_max {
@@ -42,7 +43,7 @@ pub(super) struct Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let mut counts = self.limit.counts.lock().expect("no thread panics while holding the lock");
+        let mut counts = self.limit.counts.lock();
         if let Some(count) = counts.get_mut(&self.node) {
             *count -= 1;
         }
@@ -62,7 +63,7 @@ impl RateLimiter {
 
     /// Returns the time at which the next `len` bytes may be sent.
     fn reserve(&self, now: Instant, len: usize, rate: u64) -> Instant {
-        let mut next = self.0.lock().expect("no thread panics while holding the lock");
+        let mut next = self.0.lock();
         let at = next.map_or(now, |next| next.max(now));
         *next = Some(at + Duration::from_secs_f64(len as f64 / rate as f64));
         at

@@ -9,10 +9,11 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use quinn::Connection;
 use skep_manager::authorization::Permission;
 use skep_model::work::{Peer, WorkId};
@@ -60,7 +61,7 @@ impl Default for WorkTraffic {
 impl BulkEndpoint {
     /// Sets the receiver of the streams that other nodes open.
     pub fn set_work(&self, work: Option<VolumeWork>) {
-        *self.work.work.lock().expect("no thread panics while holding the lock") = work;
+        *self.work.work.lock() = work;
     }
 
     pub(super) async fn serve_work(&self, peer: PeerIdentity, connection: &Connection) {
@@ -85,7 +86,7 @@ impl BulkEndpoint {
             anyhow::Ok((id, tokio::io::join(recv, send)))
         };
         let (id, stream) = timeout(CONNECT_TIMEOUT, header).await??;
-        let work = self.work.work.lock().expect("no thread panics while holding the lock").clone();
+        let work = self.work.work.lock().clone();
         let work = work.ok_or_else(|| anyhow::anyhow!("the node is starting or stopping"))?;
         anyhow::ensure!(
             work.accept(peer.node(), id, Box::new(stream)).await,

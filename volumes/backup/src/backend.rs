@@ -1,9 +1,10 @@
 //! Adapts a [`Storage`] to `rustic_core`. Checks the files that are read, and saves round trips.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use rustic_core::{BytesList, ErrorKind, FileType, Id, ReadBackend, RusticError, RusticResult, WriteBackend};
 
 use crate::outcome::{Result, Status, temporary};
@@ -155,5 +156,5 @@ fn damage(name: Name, problem: &str) -> Box<RusticError> {
 }
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("no thread panics while holding the lock")
+    mutex.lock()
 }

@@ -4,9 +4,9 @@
 //! backup can add an index file with any content.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rustic_core::{FileType, Id, OpenStatus, ReadBackend as _, jiff};
 use serde::{Deserialize, Serialize};
 use skep_model::work::Damage;

@@ -1,8 +1,9 @@
 //! Opens, lists and prunes a repository.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use rustic_core::repofile::{SnapshotFile, SnapshotId};
 use rustic_core::{
     ConfigOptions, Credentials, Id, KeyOptions, Open, OpenStatus, PruneOptions, RepositoryBackends, RepositoryOptions,

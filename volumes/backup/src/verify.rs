@@ -1,8 +1,8 @@
 //! Checks a repository, repairs its index, and finds the snapshots that cannot be restored.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use rustic_core::repofile::BlobType;
 use rustic_core::{FileType, Id, OpenStatus, TreeId};
 use skep_model::backup::{Backup, Share};

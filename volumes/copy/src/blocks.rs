@@ -198,16 +198,17 @@ pub(crate) mod read_counts {
     use std::fs::File;
     use std::os::unix::fs::MetadataExt as _;
     use std::path::Path;
-    use std::sync::Mutex;
+
+    use parking_lot::Mutex;
 
     static COUNTS: Mutex<BTreeMap<u64, u64>> = Mutex::new(BTreeMap::new());
 
     pub(super) fn add(file: &File, len: usize) {
-        *COUNTS.lock().unwrap().entry(file.metadata().unwrap().dev()).or_default() += len as u64;
+        *COUNTS.lock().entry(file.metadata().unwrap().dev()).or_default() += len as u64;
     }
 
     /// Returns the count for the file system of `path`, and resets it.
     pub(crate) fn take(path: &Path) -> u64 {
-        COUNTS.lock().unwrap().remove(&path.metadata().unwrap().dev()).unwrap_or(0)
+        COUNTS.lock().remove(&path.metadata().unwrap().dev()).unwrap_or(0)
     }
 }

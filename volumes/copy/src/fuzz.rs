@@ -2,7 +2,8 @@
 
 use std::fs;
 use std::io::{self, Read as _};
-use std::sync::Mutex;
+
+use parking_lot::Mutex;
 
 use crate::protocol::{Listed, Output};
 use crate::tests::{Quiet, first_pass, tracked};
@@ -29,7 +30,7 @@ impl Recorded {
 
 impl Channel for Recorded {
     fn read(&self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.lock().unwrap().read(buffer)
+        self.0.lock().read(buffer)
     }
 
     fn write_all(&self, _: &[u8]) -> io::Result<()> {
@@ -48,7 +49,7 @@ impl Channel for Recorder {
     }
 
     fn write_all(&self, bytes: &[u8]) -> io::Result<()> {
-        self.0.lock().unwrap().extend(bytes);
+        self.0.lock().extend(bytes);
         Ok(())
     }
 

@@ -1,6 +1,6 @@
 //! The receiver's side of a transfer.
 
-use std::sync::Mutex;
+use parking_lot::Mutex;
 
 use crate::error::CopyError;
 use crate::listing::list;

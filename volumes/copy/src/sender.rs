@@ -2,8 +2,9 @@
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::block_table::BlockTable;
 use crate::blocks::{BLOCK_LEN, BlockReader, hash};
@@ -81,7 +82,7 @@ struct Link<'a> {
 
 impl<'a> Link<'a> {
     fn output(&self) -> MutexGuard<'_, Output<'a>> {
-        self.output.lock().expect("no thread panics while holding the lock")
+        self.output.lock()
     }
 
     /// Adds a message to the buffer.

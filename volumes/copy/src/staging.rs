@@ -4,8 +4,10 @@ use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, OnceLock};
+
+use parking_lot::Mutex;
 
 use crate::blocks::BlockReader;
 use crate::content::Part;
@@ -56,7 +58,7 @@ impl Staging {
     /// Reserves `len` bytes at the end of the temporary file, and returns their offset. The first call creates the
     /// file.
     fn reserve(&self, len: u64, dir: &Path) -> Result<u64, CopyError> {
-        let (end, space) = &mut *self.end.lock().expect("no thread panics while holding the lock");
+        let (end, space) = &mut *self.end.lock();
         let space = match space {
             Some(space) => space,
             None => {

@@ -5,9 +5,10 @@ use std::io::ErrorKind;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use skep_docker::{Docker, DockerError};
 use skep_engine::ContainerState;
 use skep_host_files::identity::directory_inode;
@@ -53,13 +54,7 @@ impl Adopter {
         let applications = BTreeSet::from_iter(work.others.iter().chain([&work.application]));
         let mut held = Vec::new();
         for &name in &applications {
-            let turn = self
-                .turns
-                .lock()
-                .expect("no thread panics while holding the lock")
-                .entry(name.clone())
-                .or_default()
-                .clone();
+            let turn = self.turns.lock().entry(name.clone()).or_default().clone();
             let Some(guard) = context.cancelled.run_until_cancelled(turn.lock_owned()).await else { return Ok(()) };
             held.push(guard);
         }

@@ -1,10 +1,10 @@
 //! The byte streams between two nodes that take part in the same work.
 
 use std::io;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use skep_model::work::{Peer, WorkId};
 use skep_volume_copy::Channel;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadHalf, WriteHalf};
@@ -55,8 +55,8 @@ impl BlockingStream {
         }
     }
 
-    fn active_at(&self) -> std::sync::MutexGuard<'_, Instant> {
-        self.active_at.lock().expect("no thread panics while holding the lock")
+    fn active_at(&self) -> parking_lot::MutexGuard<'_, Instant> {
+        self.active_at.lock()
     }
 
     fn block_on(&self, operation: impl Future<Output = io::Result<usize>>) -> io::Result<usize> {

@@ -9,7 +9,8 @@ use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::Mutex;
+
+use parking_lot::Mutex;
 
 use super::config::ContainerConfig;
 
@@ -151,7 +152,7 @@ fn is_loaded(name: &str) -> io::Result<bool> {
 /// replaces an already loaded profile, which may come from another version of Skep.
 fn ensure_default() -> io::Result<()> {
     static IS_CURRENT: Mutex<bool> = Mutex::new(false);
-    let mut is_current = IS_CURRENT.lock().expect("no thread panics while holding the lock");
+    let mut is_current = IS_CURRENT.lock();
     if !*is_current || !is_loaded(DEFAULT)? {
         load(&profile(&own_label()))?;
         *is_current = true;

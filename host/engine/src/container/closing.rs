@@ -4,7 +4,9 @@
 //! seconds, and the exit of a container would wait for the database's writes.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, mpsc};
+use std::sync::{Arc, mpsc};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// The maximum number of threads that close roots. They all wait for the same file system.
 const THREADS_MAX: usize = 16;
@@ -17,7 +19,7 @@ struct Queue {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("no thread panics while holding the lock")
+    mutex.lock()
 }
 
 /// The close of a root, if one is under way. Clones refer to the same close.

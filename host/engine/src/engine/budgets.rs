@@ -5,9 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use skep_host_files::{disk, reserve};
 use skep_model::units::ByteSize;
 use skep_model::with_causes;
@@ -94,7 +95,7 @@ impl Budgets {
     }
 
     fn reasons(&self) -> MutexGuard<'_, VecDeque<(String, Excess)>> {
-        self.reasons.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reasons.lock()
     }
 
     /// Returns why the container with this name was removed, if it has exceeded its budget.

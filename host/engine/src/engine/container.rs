@@ -4,10 +4,11 @@ use std::collections::VecDeque;
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::{fs, io};
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use skep_host_files::disk;
 use skep_images::digest::Digest;
@@ -161,7 +162,7 @@ impl Container {
     }
 
     pub(super) fn config(&self) -> Arc<ContainerConfig> {
-        self.config.lock().expect("no thread panics while holding the lock").clone()
+        self.config.lock().clone()
     }
 
     pub(super) fn name(&self) -> String {
@@ -169,7 +170,7 @@ impl Container {
     }
 
     pub(super) fn has_name(&self, name: &str) -> bool {
-        self.config.lock().expect("no thread panics while holding the lock").name == name
+        self.config.lock().name == name
     }
 
     /// Returns a copy of the state. A borrow would keep the state locked.
@@ -208,7 +209,7 @@ impl Container {
     }
 
     pub(super) fn lock_cgroup(&self) -> MutexGuard<'_, ()> {
-        self.cgroup_lock.lock().expect("no thread panics while holding the lock")
+        self.cgroup_lock.lock()
     }
 
     /// Runs `work` while the container's cgroup cannot be deleted. Returns `None` instead if the
@@ -231,7 +232,7 @@ impl Container {
     }
 
     fn lifecycle(&self) -> MutexGuard<'_, ContainerLifecycle> {
-        self.lifecycle.lock().expect("no thread panics while holding the lock")
+        self.lifecycle.lock()
     }
 
     /// Updates the state after an event. Returns the action that the engine has to carry out.
@@ -338,22 +339,22 @@ impl Container {
     }
 
     pub(super) fn freezes(&self) -> Freezes {
-        *self.freezes.lock().expect("no thread panics while holding the lock")
+        *self.freezes.lock()
     }
 
     /// Marks the container as frozen. Returns false if it is frozen already.
     pub(super) fn try_begin_freeze(&self) -> bool {
-        let mut freezes = self.freezes.lock().expect("no thread panics while holding the lock");
+        let mut freezes = self.freezes.lock();
         freezes.count += 1;
         !std::mem::replace(&mut freezes.is_frozen, true)
     }
 
     pub(super) fn end_freeze(&self) {
-        self.freezes.lock().expect("no thread panics while holding the lock").is_frozen = false;
+        self.freezes.lock().is_frozen = false;
     }
 
     pub(super) fn add_probe(&self, probe: HealthCheckResult, failing_streak: u32) {
-        let mut probes = self.probes.lock().expect("no thread panics while holding the lock");
+        let mut probes = self.probes.lock();
         probes.0 = failing_streak;
         probes.1.push_back(probe);
         if probes.1.len() > PROBES_MAX {
@@ -362,7 +363,7 @@ impl Container {
     }
 
     pub(super) fn inspection(&self, execs: Vec<String>) -> ContainerDetails {
-        let (failing_streak, probes) = self.probes.lock().expect("no thread panics while holding the lock").clone();
+        let (failing_streak, probes) = self.probes.lock().clone();
         let log_format = self.config().log.file_format();
         ContainerDetails {
             id: self.id.clone(),
@@ -389,7 +390,7 @@ impl Container {
     pub(super) fn listen_for_clients(&self) -> io::Result<OwnedFd> {
         let listener = sys::listen(&self.socket())?;
         let path = self.socket();
-        for waiting in self.waiting.lock().expect("no thread panics while holding the lock").drain(..) {
+        for waiting in self.waiting.lock().drain(..) {
             // Sending fails if the client has disconnected in the meantime.
             drop(waiting.send(attach_at(&path)?));
         }
@@ -399,7 +400,7 @@ impl Container {
     /// Applies `change` to the container's configuration and saves the result to disk. If that
     /// fails, the container keeps its old configuration.
     pub(super) fn change(&self, change: impl FnOnce(&mut ContainerConfig)) -> Result<(), EngineError> {
-        let config = || self.config.lock().expect("no thread panics while holding the lock");
+        let config = || self.config.lock();
         let before = self.config();
         change(Arc::make_mut(&mut config()));
         self.save().inspect_err(|_| *config() = before).map_err(disk_error(format!("saving container {}", self.id)))

@@ -197,7 +197,7 @@ impl Containers {
         let container = self.table.find(name)?;
         self.events.emit_for_container(&container, "attach", &[]);
         let (ready, attachment) = oneshot::channel();
-        let mut waiting = container.waiting.lock().expect("no thread panics while holding the lock");
+        let mut waiting = container.waiting.lock();
         if matches!(container.state(), ContainerState::Running(_)) {
             let operation = format!("attaching to container {}", container.id);
             drop(ready.send(attach_at(&container.socket()).map_err(disk_error(operation))?));

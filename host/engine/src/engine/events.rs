@@ -1,8 +1,8 @@
 //! The events of this host, for `docker events`.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use skep_images::familiar;
 use skep_model::Timestamp;
 use tokio::sync::broadcast;
@@ -40,7 +40,7 @@ impl Events {
 
     pub(super) fn emit(&self, kind: &'static str, action: &str, id: &str, attributes: BTreeMap<String, String>) {
         let event = EngineEvent { kind, action: action.to_owned(), id: id.to_owned(), attributes, at: now() };
-        let mut past = self.past.lock().expect("no thread panics while holding the lock");
+        let mut past = self.past.lock();
         if past.len() >= EVENTS_MAX {
             past.pop_front();
         }
@@ -69,7 +69,7 @@ impl Events {
     pub fn subscribe(&self, since: Option<Timestamp>) -> (Vec<EngineEvent>, broadcast::Receiver<EngineEvent>) {
         // Hold the lock while copying past events and subscribing, so that no event is missed or
         // returned twice.
-        let past = self.past.lock().expect("no thread panics while holding the lock");
+        let past = self.past.lock();
         let wanted = past.iter().filter(|event| since.is_some_and(|since| event.at >= since));
         (wanted.cloned().collect(), self.sender.subscribe())
     }

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, fs, io};
 
 use libcontainer::oci_spec::runtime::{Process, Spec};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use skep_host_files::{disk, root};
 use skep_model::with_causes;
@@ -356,7 +357,7 @@ impl Execs {
     }
 
     fn insert(&self, exec: Arc<Exec>) {
-        let mut execs = self.execs.lock().expect("no thread panics while holding the lock");
+        let mut execs = self.execs.lock();
         let (next, all) = &mut *execs;
         if all.len() >= EXECS_MAX {
             let finished = all.iter().find(|(_, exec)| matches!(exec.state(), ExecState::Exited { .. }));
@@ -368,27 +369,27 @@ impl Execs {
     }
 
     fn find(&self, id: &str) -> Option<Arc<Exec>> {
-        let execs = self.execs.lock().expect("no thread panics while holding the lock");
+        let execs = self.execs.lock();
         let mut matching = execs.1.values().filter(|exec| id.len() >= 4 && exec.id.starts_with(id));
         matching.next().filter(|_| matching.next().is_none()).cloned()
     }
 
     /// Returns the ids of a container's running execs.
     pub(super) fn running_ids(&self, container: &str) -> Vec<String> {
-        let execs = self.execs.lock().expect("no thread panics while holding the lock");
+        let execs = self.execs.lock();
         let running =
             |exec: &&Arc<Exec>| exec.container == container && matches!(exec.state(), ExecState::Running { .. });
         execs.1.values().filter(running).map(|exec| exec.id.clone()).collect()
     }
 
     pub(super) fn remove_all_of(&self, container: &str) {
-        let mut execs = self.execs.lock().expect("no thread panics while holding the lock");
+        let mut execs = self.execs.lock();
         execs.1.retain(|_, exec| exec.container != container);
     }
 
     /// Removes the execs of an exited container that were created but never started.
     pub(super) fn remove_unstarted(&self, container: &str) {
-        let mut execs = self.execs.lock().expect("no thread panics while holding the lock");
+        let mut execs = self.execs.lock();
         execs.1.retain(|_, exec| exec.container != container || exec.state() != ExecState::Created);
     }
 }

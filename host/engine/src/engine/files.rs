@@ -7,8 +7,10 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::{fmt, fs, io};
+
+use parking_lot::Mutex;
 
 pub use commit::{CommitOptions, FileChange};
 use skep_host_files::{disk, root};
@@ -328,7 +330,7 @@ impl Files {
 
     async fn mount_stopped(&self, container: &Arc<Container>) -> Result<Arc<StoppedMounts>, EngineError> {
         let shared = {
-            let mut all = self.stopped_mounts.lock().expect("no thread panics while holding the lock");
+            let mut all = self.stopped_mounts.lock();
             let is_unused = |shared: &SharedMounts| {
                 Arc::strong_count(shared) == 1 && shared.try_lock().is_ok_and(|mounts| mounts.strong_count() == 0)
             };

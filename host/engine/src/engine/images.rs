@@ -6,9 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use skep_model::registry_login::RegistryLogin;
 
 use skep_dockerfile::instruction;
@@ -236,7 +237,7 @@ impl Images {
             None => normalize(name),
         };
         if is_builtin(name) {
-            let _guard = self.builtin_image_lock.lock().expect("no thread panics while holding the lock");
+            let _guard = self.builtin_image_lock.lock();
             builtin::ensure(&self.store).map_err(disk_error("storing the built-in image"))?;
         }
         let variants = self.store.variants(name);
@@ -447,7 +448,7 @@ impl Images {
             images.iter().map(|image| Ok((image, extent(image)?))).collect::<Result<Vec<_>, EngineError>>()?;
         let mut in_use: BTreeSet<Digest> = containers.values().flat_map(|container| container.used_layers()).collect();
         let guard = self.unreferenced_layers.try_write();
-        let mut spared = self.spared_layers.lock().expect("no thread panics while holding the lock");
+        let mut spared = self.spared_layers.lock();
         if guard.is_err() {
             // A running pull or build may rely on these layers.
             spared.extend(images.iter().flat_map(|image| image.layers.iter().cloned()));

@@ -1,8 +1,9 @@
 //! Mounts the file systems of containers.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::{fs, io};
 
+use parking_lot::Mutex;
 use skep_model::with_causes;
 use skep_process::helper::HelperProgram;
 
@@ -54,7 +55,7 @@ impl RootfsMounter {
     /// Sets up the mounts for a container's user namespace mapping, if it has one.
     pub(super) fn ensure_id_map_mounts(&self, container: &Container) -> io::Result<()> {
         let Some(remap) = &container.dirs.remap else { return Ok(()) };
-        let _guard = self.id_map_lock.lock().expect("no thread panics while holding the lock");
+        let _guard = self.id_map_lock.lock();
         tokio::task::block_in_place(|| remap.ensure(&self.helper))
     }
 

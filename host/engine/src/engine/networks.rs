@@ -3,10 +3,11 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::{fmt, io};
 
+use parking_lot::Mutex;
 use skep_local_net::{
     ClusterPorts, ConnectParams, ContainerNetConfig, DEFAULT_NETWORK, Endpoint, EndpointSpec, HostRoutes, LocalNetwork,
     LocalNetworks, NetworkProvider, ProvidedNetwork,
@@ -163,7 +164,7 @@ impl Networks {
 
     /// Creates a local network and returns its id.
     pub fn create(&self, spec: LocalNetworkSpec) -> Result<String, EngineError> {
-        let _creating = self.creation.lock().unwrap_or_else(PoisonError::into_inner);
+        let _creating = self.creation.lock();
         let all = self.local.list();
         if all.iter().any(|network| network.name == spec.name)
             || matches!(spec.name.as_str(), "host" | "none" | "default")
@@ -605,7 +606,7 @@ impl Networks {
     /// Disconnects a container that has exited from all of its networks. Errors are logged.
     pub(super) async fn tear_down(&self, container: &Container) {
         let provider = {
-            let _guard = self.provider_change.lock().unwrap_or_else(PoisonError::into_inner);
+            let _guard = self.provider_change.lock();
             self.local.provider()
         };
         if let Some(provider) = provider
@@ -632,7 +633,7 @@ impl Networks {
     /// Sets the provider of the swarm's networks, or removes it if `provider` is `None`. Tells a
     /// new provider about the running containers that are already connected to those networks.
     pub fn set_provider(&self, provider: Option<Arc<dyn NetworkProvider>>) {
-        let _guard = self.provider_change.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.provider_change.lock();
         if let Some(provider) = &provider {
             // A container that has exited may have left its networks already, although its state is still `Running`.
             for container in self.table.lock().values().filter(|container| !container.has_exited()) {

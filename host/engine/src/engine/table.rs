@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::container::Container;
 use super::error::EngineError;
@@ -30,7 +32,7 @@ impl ContainerTable {
     }
 
     pub(super) fn lock_mut(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Container>>> {
-        self.containers.lock().expect("no thread panics while holding the lock")
+        self.containers.lock()
     }
 
     /// Finds a container by its id, its name, or a unique prefix of its id.

@@ -5,8 +5,10 @@ mod copies;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
+use std::sync::{Arc, Weak};
 use std::{fmt, io};
+
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 pub use copies::{CopyInventory, VolumeCopies};
 use skep_host_files::disk;
@@ -134,15 +136,15 @@ impl Volumes {
 
     /// Prevents the removal of volumes until the returned guard is dropped.
     pub(super) fn prevent_removal(&self) -> RwLockReadGuard<'_, ()> {
-        self.removal_lock.read().expect("no thread panics while holding the lock")
+        self.removal_lock.read()
     }
 
     fn lock_for_removal(&self) -> RwLockWriteGuard<'_, ()> {
-        self.removal_lock.write().expect("no thread panics while holding the lock")
+        self.removal_lock.write()
     }
 
     fn lock_started(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.started.lock().expect("no thread panics while holding the lock")
+        self.started.lock()
     }
 
     #[must_use]
@@ -155,7 +157,7 @@ impl Volumes {
     pub(super) fn watch_writers(&self, names: &[String]) -> (Arc<WriteWatch>, Vec<Arc<Container>>) {
         let volumes = names.iter().map(|name| (name.clone(), self.store.data_dir(name))).collect();
         let watch = Arc::new(WriteWatch { volumes, has_new_writer: AtomicBool::new(false) });
-        let mut watches = self.write_watches.lock().expect("no thread panics while holding the lock");
+        let mut watches = self.write_watches.lock();
         watches.retain(|watch| watch.strong_count() > 0);
         watches.push(Arc::downgrade(&watch));
         drop(watches);
@@ -167,7 +169,7 @@ impl Volumes {
 
     /// Tells the watches that a container is about to start, or to continue after a pause.
     pub(super) fn report_writer(&self, config: &ContainerConfig) {
-        let watches = self.write_watches.lock().expect("no thread panics while holding the lock");
+        let watches = self.write_watches.lock();
         for watch in watches.iter().filter_map(Weak::upgrade).filter(|watch| watch.is_writer(config)) {
             watch.has_new_writer.store(true, Ordering::SeqCst);
         }

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard};
 use std::{fs, io};
 
+use parking_lot::{Mutex, MutexGuard};
 use skep_host_files::disk;
 use skep_model::Timestamp;
 use skep_model::managed_volume::{CopyId, Generation};
@@ -24,7 +24,7 @@ pub(crate) struct Generations {
 
 impl Generations {
     fn durable(&self) -> MutexGuard<'_, BTreeMap<CopyId, Generation>> {
-        self.durable.lock().expect("no thread panics while holding the lock")
+        self.durable.lock()
     }
 
     /// Returns the generation of the copy in `dir`. Never waits for a write.
@@ -39,7 +39,7 @@ impl Generations {
 
     /// Reads the file again, because someone may have replaced the directory. Returns whether the generation has fallen.
     pub(crate) fn reload(&self, id: CopyId, dir: &Path) -> bool {
-        let _guard = self.files.lock().expect("no thread panics while holding the lock");
+        let _guard = self.files.lock();
         let known = self.get(id, dir);
         let Ok(found) = read(dir).map(Option::unwrap_or_default) else { return false };
         if found < known {
@@ -49,7 +49,7 @@ impl Generations {
     }
 
     pub(crate) fn set(&self, id: CopyId, dir: &Path, generation: Generation) -> io::Result<()> {
-        let _guard = self.files.lock().expect("no thread panics while holding the lock");
+        let _guard = self.files.lock();
         let before = self.get(id, dir);
         self.durable().insert(id, before);
         disk::write_whole(&dir.join(FILE), generation.0.as_nanos().to_string().as_bytes())?;

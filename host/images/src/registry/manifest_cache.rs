@@ -2,8 +2,8 @@
 //! the private manifest of another.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use reqwest::Url;
 
 /// The cache is emptied when it has this many manifests.
@@ -15,11 +15,11 @@ static MANIFESTS: Mutex<BTreeMap<Url, Vec<u8>>> = Mutex::new(BTreeMap::new());
 
 /// Returns what the URL had last. The registry must confirm that it is current, and that the caller may read it.
 pub(super) fn get(url: &Url) -> Option<Vec<u8>> {
-    MANIFESTS.lock().unwrap_or_else(PoisonError::into_inner).get(url).cloned()
+    MANIFESTS.lock().get(url).cloned()
 }
 
 pub(super) fn insert(url: Url, manifest: &[u8]) {
-    let mut manifests = MANIFESTS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut manifests = MANIFESTS.lock();
     if manifests.len() >= ENTRIES_MAX {
         manifests.clear();
     }

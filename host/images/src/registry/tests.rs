@@ -149,10 +149,10 @@ async fn errors_name_their_cause() {
 
 #[tokio::test]
 async fn manifest_is_only_downloaded_again_if_it_has_changed() {
-    let methods = Arc::new(std::sync::Mutex::new(Vec::new()));
+    let methods = Arc::new(parking_lot::Mutex::new(Vec::new()));
     let seen = methods.clone();
     let registry = serve(move |request| {
-        let mut seen = seen.lock().unwrap();
+        let mut seen = seen.lock();
         seen.push(request.split(' ').next().unwrap().to_owned());
         let body: &[u8] = if seen.len() <= 2 { b"old" } else { b"new" };
         (format!("200\r\nDocker-Content-Digest: {}", Digest::of(body)), body.to_vec())
@@ -161,7 +161,7 @@ async fn manifest_is_only_downloaded_again_if_it_has_changed() {
     for expected in [b"old", b"old", b"new"] {
         assert_eq!(client.manifest("latest").await.unwrap(), expected);
     }
-    assert_eq!(*methods.lock().unwrap(), ["GET", "HEAD", "HEAD", "GET"]);
+    assert_eq!(*methods.lock(), ["GET", "HEAD", "HEAD", "GET"]);
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-use std::sync::Mutex;
+use parking_lot::Mutex;
 
 use super::*;
 use crate::layer::LayerBlob;
@@ -57,7 +57,7 @@ impl ImagePeer for FakePeer {
 
     fn chunk<'a>(&'a self, layer: &'a SharedLayer, number: Option<u32>) -> BoxFuture<'a, Result<LayerChunk, String>> {
         let mut chunk = shared_chunk(&self.store, &PartialLayers::default(), &self.image, layer, number).unwrap();
-        *self.sent.lock().unwrap() += u32::from(chunk.data.is_some());
+        *self.sent.lock() += u32::from(chunk.data.is_some());
         match (&mut chunk.data, self.fault) {
             (Some(data), Fault::WrongChunks) => data[0] ^= 1,
             (Some(data), Fault::ShortChunks) => drop(data.pop()),

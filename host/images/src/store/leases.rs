@@ -4,8 +4,10 @@
 //! a dangling one.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
+
+use parking_lot::MutexGuard;
 
 use super::ImageStore;
 use crate::digest::Digest;
@@ -19,7 +21,7 @@ pub struct ImageLease {
 
 impl ImageStore {
     fn leases(&self) -> MutexGuard<'_, BTreeMap<Digest, Weak<()>>> {
-        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
+        self.leases.lock()
     }
 
     /// Protects an image from pruning. The image need not be stored yet, and may have just been
@@ -41,7 +43,7 @@ impl ImageStore {
     }
 
     pub(super) fn last_uses(&self) -> MutexGuard<'_, BTreeMap<Digest, Instant>> {
-        self.last_uses.lock().unwrap_or_else(PoisonError::into_inner)
+        self.last_uses.lock()
     }
 
     /// Returns the time since an image's last lease began.

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use parking_lot::Mutex;
 use skep_ip::Protocol;
 use socket2::{Domain, Socket, Type};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufStream};
@@ -196,7 +197,7 @@ async fn relay(socket: tokio::net::UdpSocket, forward: Forward, clients: Arc<Sem
         if !forward.admits(client.ip()) {
             continue;
         }
-        let existing = sockets.lock().expect("no thread panics while holding the lock").get(&client).cloned();
+        let existing = sockets.lock().get(&client).cloned();
         let client_socket = match existing {
             Some(client_socket) => client_socket,
             None => {
@@ -204,13 +205,13 @@ async fn relay(socket: tokio::net::UdpSocket, forward: Forward, clients: Arc<Sem
                 let Ok(permit) = clients.clone().try_acquire_owned() else { continue };
                 let Ok(client_socket) = connected(to).await else { continue };
                 let client_socket = Arc::new(client_socket);
-                sockets.lock().expect("no thread panics while holding the lock").insert(client, client_socket.clone());
+                sockets.lock().insert(client, client_socket.clone());
                 let socket = socket.clone();
                 let sockets = sockets.clone();
                 let upstream = client_socket.clone();
                 response_tasks.spawn(async move {
                     relay_responses(&socket, &upstream, client).await;
-                    sockets.lock().expect("no thread panics while holding the lock").remove(&client);
+                    sockets.lock().remove(&client);
                     drop(permit);
                 });
                 client_socket

@@ -251,7 +251,8 @@ impl Batcher {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
+
+    use parking_lot::Mutex;
 
     use super::*;
     use crate::Stream;
@@ -278,7 +279,7 @@ mod tests {
             if !std::mem::replace(&mut self.failure, true) {
                 return Err(CloudError::temporary("later"));
             }
-            self.batches.lock().unwrap().push(entries.iter().map(|entry| entry.text.clone()).collect());
+            self.batches.lock().push(entries.iter().map(|entry| entry.text.clone()).collect());
             Ok(())
         }
     }
@@ -294,7 +295,7 @@ mod tests {
             sender.send(&Line { stream: Stream::Stdout, text: text.as_bytes(), at, part: *part });
         }
         drop(sender);
-        let batches = cache_options.batches.lock().unwrap();
+        let batches = cache_options.batches.lock();
         batches.clone()
     }
 
@@ -324,7 +325,7 @@ mod tests {
         wait_until_empty(&sender);
         sender.send(&Line { stream: Stream::Stdout, text: b"later", at: Timestamp::from_nanos(5000), part: None });
         drop(sender);
-        assert_eq!(cache_options.batches.lock().unwrap().last().unwrap().last().unwrap(), "later");
+        assert_eq!(cache_options.batches.lock().last().unwrap().last().unwrap(), "later");
     }
 
     fn wait_until_empty(sender: &BatchSender) {

@@ -2,11 +2,12 @@
 
 use std::assert_matches;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use axum::extract::{Query, State};
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::{Json, Router};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use skep_dns_provider::RecordType::{A, Txt};
 use skep_dns_provider::{Config, Error, Provider};
@@ -58,7 +59,7 @@ async fn handle(
         return page(&zones.map(|(id, name, status)| json!({"id": id, "name": name, "status": status})), &query);
     }
     let id = uri.path().strip_prefix("/client/v4/zones/z1/dns_records").unwrap().trim_start_matches('/');
-    let Account { records, changes } = &mut *account.lock().unwrap();
+    let Account { records, changes } = &mut *account.lock();
     if method == Method::GET {
         let matching = records.iter().filter(|it| it["name"] == query["name.exact"] && it["type"] == query["type"]);
         return page(&matching.cloned().collect::<Vec<_>>(), &query);
@@ -94,7 +95,7 @@ async fn records_are_changed() {
     let (provider, account) = start("good\n").await;
     assert_eq!(provider.check().await.unwrap(), ["example.com", "sub.example.com"]);
     contract::check(&provider).await;
-    assert!(account.lock().unwrap().records.iter().all(|record| record["proxied"] == false && record["ttl"] == 60));
+    assert!(account.lock().records.iter().all(|record| record["proxied"] == false && record["ttl"] == 60));
 
     let zone = example_zone(&provider).await;
     let long = values(&[&"x".repeat(600)]);
@@ -109,14 +110,14 @@ async fn proxied_name_stays_proxied_and_always_has_an_address() {
     let zone = example_zone(&provider).await;
     let record =
         json!({"id": "r", "name": "example.com", "type": "A", "content": "192.0.2.1", "ttl": 1, "proxied": true});
-    account.lock().unwrap().records.push(record);
+    account.lock().records.push(record);
     for (new, changes) in [
         (&["192.0.2.1"][..], &[][..]),
         (&["192.0.2.2", "192.0.2.3"], &[Method::PATCH, Method::POST]),
         (&["192.0.2.4"], &[Method::PATCH, Method::DELETE]),
     ] {
         provider.set(&zone, "example.com", A, &values(new), 30).await.unwrap();
-        let mut account = account.lock().unwrap();
+        let mut account = account.lock();
         assert_eq!(std::mem::take(&mut account.changes), changes);
         assert!(account.records.iter().all(|record| record["proxied"] == true));
     }
@@ -135,7 +136,7 @@ async fn errors_say_what_to_fix_without_the_token() {
 async fn token_that_can_only_read_fails_the_check_for_changes() {
     let (provider, account) = start("good").await;
     provider.check_write(&example_zone(&provider).await).await.unwrap();
-    assert!(account.lock().unwrap().records.is_empty());
+    assert!(account.lock().records.is_empty());
 
     let (provider, _) = start("reader").await;
     assert_matches!(provider.check_write(&example_zone(&provider).await).await, Err(Error::Denied(_)));

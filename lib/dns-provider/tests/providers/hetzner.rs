@@ -1,11 +1,12 @@
 //! Hetzner, against a server that follows the documentation of its API.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use axum::extract::{Query, State};
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::{Json, Router};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use skep_dns_provider::RecordType::{A, Cname};
 use skep_dns_provider::{Config, Provider};
@@ -47,7 +48,7 @@ async fn handle(
         "Bearer reader" => return failure(StatusCode::FORBIDDEN, "token_readonly"),
         _ => return failure(StatusCode::UNAUTHORIZED, "unauthorized"),
     }
-    let mut project = project.lock().unwrap();
+    let mut project = project.lock();
     let mut sets = project.sets.clone();
     let body: Value = serde_json::from_str(&body).unwrap_or_default();
     let path: Vec<_> = uri.path().strip_prefix("/v1/zones").unwrap().split('/').skip(1).collect();
@@ -96,7 +97,7 @@ async fn start(token: &str) -> (Provider, Shared) {
 #[tokio::test]
 async fn records_are_changed() {
     let (provider, project) = start("good").await;
-    project.lock().unwrap().sets.extend([
+    project.lock().sets.extend([
         ("@/A".to_owned(), json!({"ttl": null, "records": [{"value": "192.0.2.9", "comment": ""}]})),
         ("www/CNAME".to_owned(), json!({"ttl": 60, "records": [{"value": "shop"}]})),
     ]);
@@ -105,7 +106,7 @@ async fn records_are_changed() {
     let zone = example_zone(&provider).await;
     assert_eq!(provider.get(&zone, "www.example.com", Cname).await.unwrap(), values(&["shop.example.com"]));
 
-    let sets = &project.lock().unwrap().sets;
+    let sets = &project.lock().sets;
     assert!(sets.values().all(|set| set["ttl"] == 60));
     assert_eq!(sets["alias/CNAME"]["records"][0]["value"], "example.com.");
     assert_eq!(sets["_acme-challenge/TXT"]["records"][0]["value"], "\"-token_1\"");

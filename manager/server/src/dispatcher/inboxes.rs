@@ -5,9 +5,10 @@
 //! that change, or after [`STOP_DELAY_MAX`].
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use skep_loops::Loop;
 use skep_model::{NodeId, Task, TaskState, Timestamp};
 use skep_raft_store::Store;
@@ -90,7 +91,7 @@ impl Inboxes {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no thread panics while holding the lock")
+        self.state.lock()
     }
 
     /// Changes the state, and then publishes the new value of `lowest`.

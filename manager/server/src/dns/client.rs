@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use skep_dns_provider::{Config, Error, Provider, RecordType, Zone};
 use skep_manager_core::routes::dns::{DnsAction, DnsReply, DnsRequest};
 use skep_model::dns::{DnsConnection, DnsControl, DnsProvider};
@@ -109,7 +110,7 @@ impl DnsClient {
     /// Returns the zone of a host, or `None` if the provider has none.
     async fn open<'a>(&self, connection: &'a DnsConnection, host: &str) -> Result<Option<OpenZone<'a>>, Error> {
         let provider = {
-            let mut open = self.open.lock().expect("no thread panics while holding the lock");
+            let mut open = self.open.lock();
             match open.as_ref().filter(|(settings, _)| *settings == connection.provider) {
                 Some((_, provider)) => provider.clone(),
                 None => {

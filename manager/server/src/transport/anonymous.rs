@@ -8,10 +8,11 @@ use std::future::Future as _;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
@@ -79,7 +80,7 @@ impl AnonymousPeers {
     }
 
     fn connections(&self) -> MutexGuard<'_, Connections> {
-        self.0.lock().expect("no thread panics while holding the lock")
+        self.0.lock()
     }
 }
 

@@ -4,12 +4,13 @@ use std::assert_matches;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixDatagram;
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 
 use blake2::digest::consts::U16;
 use blake2::digest::{Digest as _, KeyInit as _, Mac as _};
 use blake2::{Blake2s256, Blake2sMac};
 use boringtun::x25519::{PublicKey, StaticSecret};
+use parking_lot::Mutex;
 use skep_model::{IpSubnet, NodeId, SecretBytes};
 
 use super::super::checksum::{finish_transport, sum};
@@ -71,7 +72,7 @@ impl DataPathFixture {
     /// the kernel.
     fn decrypt(&self, packets: &[Vec<u8>], encrypt: impl Fn(&mut Tunn, &[u8]) -> Vec<u8>) -> Vec<Vec<u8>> {
         // Ignore poisoning: after a panic, the fuzzer reruns the test to shrink the input.
-        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut used = self.used.lock();
         let FuzzState { batch, peer } = &mut *used;
         for packet in packets {
             self.queue.decrypt(&encrypt(peer, packet), SENDER, batch);
@@ -205,7 +206,7 @@ fn packet_of_task() -> Vec<u8> {
 #[test]
 fn message_is_only_accepted_once_and_unmodified() {
     let node = DataPathFixture::new();
-    let datagram = encrypted(&mut node.used.lock().unwrap().peer, &packet_of_task());
+    let datagram = encrypted(&mut node.used.lock().peer, &packet_of_task());
     assert!(!datagram.windows(8).any(|part| part == b"a packet"));
     for at in 0..datagram.len() {
         let mut changed = datagram.clone();

@@ -1,8 +1,8 @@
 //! Devices of a container: by path, and by CDI name.
 
 use std::path::Path;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use skep_api_types::container::{DeviceMapping, DeviceRequest};
 use skep_engine::{ContainerConfig, ContainerState, Engine, HostDevice, contains_device, is_cdi_name};
 use skep_http::ApiError;

@@ -1,8 +1,8 @@
 //! What a manager remembers about the execs that were created through it.
 
 use std::collections::VecDeque;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use skep_model::{NodeId, UserId};
 /// Maximum number of execs whose node or user this manager remembers. It forgets the oldest first.
 const EXECS_MAX: usize = 16_384;
@@ -13,7 +13,7 @@ pub(crate) struct ExecOwners(Mutex<VecDeque<(String, UserId)>>);
 
 impl ExecOwners {
     pub(crate) fn add(&self, id: String, user: UserId) {
-        let mut execs = self.0.lock().expect("no thread panics while holding the lock");
+        let mut execs = self.0.lock();
         if execs.len() == EXECS_MAX {
             execs.pop_front();
         }
@@ -21,7 +21,7 @@ impl ExecOwners {
     }
 
     pub(crate) fn has(&self, id: &str, user: UserId) -> bool {
-        let execs = self.0.lock().expect("no thread panics while holding the lock");
+        let execs = self.0.lock();
         execs.iter().rev().any(|(known, owner)| known == id && *owner == user)
     }
 }
@@ -32,7 +32,7 @@ pub(crate) struct RemoteExecs(Mutex<VecDeque<(String, NodeId)>>);
 
 impl RemoteExecs {
     pub(crate) fn add(&self, id: String, node: NodeId) {
-        let mut execs = self.0.lock().expect("no thread panics while holding the lock");
+        let mut execs = self.0.lock();
         if execs.len() == EXECS_MAX {
             execs.pop_front();
         }
@@ -40,7 +40,7 @@ impl RemoteExecs {
     }
 
     pub(crate) fn node_of(&self, id: &str) -> Option<NodeId> {
-        let execs = self.0.lock().expect("no thread panics while holding the lock");
+        let execs = self.0.lock();
         execs.iter().rev().find(|(known, _)| known == id).map(|(_, node)| *node)
     }
 }

@@ -1,7 +1,8 @@
 //! What the daemon remembers between the request that resolves an image and the one that uses it.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+
+use parking_lot::Mutex;
 /// Maximum number of images whose platforms are remembered. At this limit, one of them is dropped.
 const IMAGES_MAX: usize = 1024;
 
@@ -11,7 +12,7 @@ pub struct ResolvedPlatforms(Mutex<BTreeMap<String, Vec<skep_images::Platform>>>
 
 impl ResolvedPlatforms {
     pub fn add(&self, digest: &str, platforms: &[skep_images::Platform]) {
-        let mut known = self.0.lock().expect("no thread panics while holding the lock");
+        let mut known = self.0.lock();
         if known.len() >= IMAGES_MAX {
             known.pop_first();
         }
@@ -19,7 +20,7 @@ impl ResolvedPlatforms {
     }
 
     pub fn get(&self, digest: &str) -> Option<Vec<skep_images::Platform>> {
-        self.0.lock().expect("no thread panics while holding the lock").get(digest).cloned()
+        self.0.lock().get(digest).cloned()
     }
 }
 
@@ -36,7 +37,7 @@ pub struct PendingImageWarnings(Mutex<BTreeMap<String, String>>);
 impl PendingImageWarnings {
     /// Replaces the warning for a digest, and returns the previous one.
     pub fn replace(&self, digest: &str, warning: Option<String>) -> Option<String> {
-        let mut pending = self.0.lock().expect("no thread panics while holding the lock");
+        let mut pending = self.0.lock();
         let Some(warning) = warning else { return pending.remove(digest) };
         if pending.len() >= PENDING_MAX {
             pending.pop_first();

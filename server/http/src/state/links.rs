@@ -1,8 +1,8 @@
 //! The one-time links to the dashboard that have not been used yet.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use skep_model::Timestamp;
 use skep_model::user::Principal;
@@ -23,8 +23,8 @@ pub struct Session {
 pub(crate) struct Links(Mutex<BTreeMap<String, (Session, Timestamp)>>);
 
 impl Links {
-    pub(crate) fn unexpired(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, (Session, Timestamp)>> {
-        let mut links = self.0.lock().expect("no thread panics while holding the lock");
+    pub(crate) fn unexpired(&self) -> parking_lot::MutexGuard<'_, BTreeMap<String, (Session, Timestamp)>> {
+        let mut links = self.0.lock();
         links.retain(|_, (_, end)| *end > now());
         links
     }

@@ -91,10 +91,11 @@ async fn refusal(mut response: Response, url: &Url) -> SendError {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
 
     use axum::extract::{Json, Path, State};
     use axum::response::IntoResponse as _;
+    use parking_lot::Mutex;
     use skep_model::problem::Problem;
 
     use super::*;
@@ -108,7 +109,7 @@ mod tests {
         Path(token): Path<String>,
         Json(body): Json<serde_json::Value>,
     ) -> axum::response::Response {
-        let mut channel = channel.lock().unwrap();
+        let mut channel = channel.lock();
         let content = body["content"].as_str().unwrap();
         if token != "valid" {
             return (StatusCode::NOT_FOUND, format!(r#"{{"message": "Unknown Webhook {token}"}}"#)).into_response();
@@ -137,7 +138,7 @@ mod tests {
         };
 
         send_with("valid").await.unwrap();
-        let received = String::from_iter(channel.lock().unwrap().iter().flatten().cloned());
+        let received = String::from_iter(channel.lock().iter().flatten().cloned());
         assert!((0..8).all(|number| received.contains(&format!("end{number}"))), "{received}");
 
         let error = send_with("deleted").await.unwrap_err();

@@ -1,13 +1,14 @@
 //! Removes the images of applications once their last release is gone.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use axum::body::Bytes;
 use axum::http::Method;
 use futures::StreamExt as _;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use skep_engine::Images;
 use skep_http::caller::now;
@@ -55,7 +56,7 @@ pub struct UsedImages {
 
 impl UsedImages {
     fn last_seen(&self) -> MutexGuard<'_, BTreeMap<String, Instant>> {
-        self.last_seen.lock().expect("no thread panics while holding the lock")
+        self.last_seen.lock()
     }
 
     /// Keeps the list up to date. A loop of each manager.

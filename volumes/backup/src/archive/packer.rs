@@ -3,11 +3,11 @@
 use std::cell::RefCell;
 use std::collections::{HashSet, VecDeque};
 use std::num::NonZeroU32;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustic_core::repofile::{BlobType, SnapshotFile};
 use rustic_core::{FileType, Id, OpenStatus, WriteBackend as _};
 use sha2::{Digest as _, Sha256};

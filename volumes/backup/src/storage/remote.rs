@@ -5,10 +5,10 @@
 
 use std::io;
 use std::os::unix::net::UnixStream;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use skep_model::encoding::{DECODED_LEN_MAX, encode};
 use skep_model::work::WorkError;
 use skep_model::{Extensible, with_causes};
@@ -69,7 +69,7 @@ impl Remote {
     }
 
     fn exchange(&self, call: Call, content: &[u8]) -> io::Result<(Reply, Vec<u8>)> {
-        let stream = &mut *self.stream.lock().expect("no thread panics while holding the lock");
+        let stream = &mut *self.stream.lock();
         frames::write(stream, &encode(&call))?;
         if let Call::Write(_) = call {
             frames::write(stream, content)?;

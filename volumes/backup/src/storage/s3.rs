@@ -5,13 +5,13 @@
 
 use std::io::Read as _;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use md5::{Digest as _, Md5};
+use parking_lot::Mutex;
 use reqwest::blocking::{Client, ClientBuilder, RequestBuilder};
 use reqwest::header::RANGE;
 use reqwest::{StatusCode, Url};
@@ -126,7 +126,7 @@ impl S3 {
     }
 
     fn bucket(&self) -> Bucket {
-        self.bucket.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.bucket.lock().clone()
     }
 
     /// Sends a request, and repeats it after temporary errors.
@@ -157,7 +157,7 @@ impl S3 {
         let Some(Ok(corrected)) = other.map(|region| bucket_at(&self.endpoint, bucket.name(), region)) else {
             return Ok(response);
         };
-        self.bucket.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&corrected);
+        self.bucket.lock().clone_from(&corrected);
         self.send_once(request(&corrected))
     }
 

@@ -67,7 +67,7 @@ fn writer() {
             container.state.send_replace(running_at(Ipv4Addr::new(10, 0, 0, number)));
             container.save_state().unwrap();
             println!("{id} started {number}");
-            Arc::make_mut(&mut container.config.lock().unwrap()).name = number.to_string();
+            Arc::make_mut(&mut container.config.lock()).name = number.to_string();
             container.save().unwrap();
             println!("{id} named {number}");
         }

@@ -69,7 +69,7 @@ impl Containers {
             {
                 return Err(EngineError::NameTaken { name: config.name, id: other.id.clone() });
             }
-            *container.config.lock().expect("no thread panics while holding the lock") = Arc::new(config);
+            *container.config.lock() = Arc::new(config);
         }
         lease::forget_end(&container.dirs.run);
         container.handle(LifecycleEvent::Reconfigured);
@@ -140,7 +140,7 @@ impl Containers {
             let mut containers = self.table.lock_mut();
             if container.name().is_empty() {
                 let is_taken = |name: &str| containers.values().any(|other| other.name() == name);
-                let mut config = container.config.lock().expect("no thread panics while holding the lock");
+                let mut config = container.config.lock();
                 Arc::make_mut(&mut config).name = names::pick(is_taken);
             }
             let name = container.name();

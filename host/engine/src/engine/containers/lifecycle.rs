@@ -130,7 +130,7 @@ impl Containers {
             }
             Err(error) => {
                 self.launcher.release_resources(container).await;
-                container.waiting.lock().expect("no thread panics while holding the lock").clear();
+                container.waiting.lock().clear();
                 let (code, reason) = start_failure(&error);
                 let action = container.handle(LifecycleEvent::StartFailed(ContainerExit {
                     code,
@@ -583,7 +583,7 @@ impl Containers {
     /// container has none after a restart of the daemon.
     pub fn restore_payloads(&self, name: &str, payloads: Vec<InMemoryFile>) -> Result<(), EngineError> {
         let container = self.table.find(name)?;
-        let mut config = container.config.lock().expect("no thread panics while holding the lock");
+        let mut config = container.config.lock();
         *config = Arc::new(ContainerConfig { payloads, ..(**config).clone() });
         Ok(())
     }

@@ -20,7 +20,7 @@ struct Server {
     /// The identifier of the only certificate.
     id: String,
     /// The field `replaces` of each order that was requested.
-    replaced: std::sync::Mutex<Vec<Option<String>>>,
+    replaced: parking_lot::Mutex<Vec<Option<String>>>,
 }
 
 /// Accepts the first order, refuses the second as a duplicate, accepts the third, and then limits the rate.
@@ -28,7 +28,7 @@ fn order(server: &Server, body: &str) -> Response {
     let signed: Value = serde_json::from_str(body).unwrap();
     let payload = BASE64_URL_SAFE_NO_PAD.decode(signed["payload"].as_str().unwrap()).unwrap();
     let payload: Value = serde_json::from_slice(&payload).unwrap();
-    let mut replaced = server.replaced.lock().unwrap();
+    let mut replaced = server.replaced.lock();
     replaced.push(payload["replaces"].as_str().map(str::to_owned));
     let problem =
         |kind: &str| json!({ "type": format!("urn:ietf:params:acme:error:{kind}"), "detail": kind }).to_string();
@@ -96,5 +96,5 @@ async fn client_follows_renewal_information_and_rate_limits() {
     let limited = client.send(&renewal).await;
     let Err(AcmeError::RateLimited { retry_after, .. }) = limited else { panic!("{limited:?}") };
     assert_eq!(retry_after, Duration::from_secs(7200));
-    assert_eq!(*server.replaced.lock().unwrap(), [Some(id.clone()), Some(id.clone()), None, Some(id)]);
+    assert_eq!(*server.replaced.lock(), [Some(id.clone()), Some(id.clone()), None, Some(id)]);
 }
