@@ -578,21 +578,6 @@ mod tests {
         Cli::command().debug_assert();
     }
 
-    #[test]
-    fn all_commands_are_in_the_compatibility_table() {
-        let page = include_str!("../../docs/COMPATIBILITY.md");
-        for group in Cli::command().get_subcommands().filter(|command| !command.is_hide_set()) {
-            let subcommands = group.get_subcommands().filter(|command| !command.is_hide_set());
-            let names = subcommands.map(|command| format!("{group} {command}"));
-            for name in names.chain((!group.has_subcommands()).then(|| group.to_string())) {
-                assert!(
-                    ["` |", " "].iter().any(|end| page.contains(&format!("| `{name}{end}"))),
-                    "{name} is missing: run scripts/compare-commands"
-                );
-            }
-        }
-    }
-
     /// Adds the text of all Rust files below `dir`, with continued lines of strings joined.
     fn read_sources(dir: &Path, texts: &mut Vec<String>) {
         for path in std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {

@@ -1,9 +1,9 @@
-//! Tests `docs/COMPATIBILITY.md`: the daemon must support the operations that the table lists as
+//! Tests `docs/COMPATIBILITY.md`: the daemon must support the operations that the page lists as
 //! supported, and reject the others.
 
 use skep_chaos_tests::{TestCluster, require_root};
 
-const TABLE: &str = include_str!("../../../docs/COMPATIBILITY.md");
+const PAGE: &str = include_str!("../../../docs/COMPATIBILITY.md");
 /// Number of operations in version 1.56 of the Engine API.
 const OPERATIONS: usize = 108;
 /// Operations that would end the test, or that never return.
@@ -16,7 +16,11 @@ fn api_operations_match_the_compatibility_table() {
     let host = cluster.host(1);
     host.start_daemon();
     host.ok(&["swarm", "init"]);
-    let rows: Vec<(&str, &str)> = TABLE.lines().skip_while(|line| *line != "## Operations").filter_map(row).collect();
+    let (_, lists) = PAGE.split_once("\n## Operations\n").unwrap();
+    let (supported, refused) = lists.split_once("\n### Refused operations\n").unwrap();
+    let supported = operations(supported).map(|operation| (operation, "supported"));
+    let refused = operations(refused).map(|operation| (operation, "refused"));
+    let rows: Vec<(&str, &str)> = supported.chain(refused).collect();
     assert_eq!(rows.len(), OPERATIONS);
     let mut mismatches = Vec::new();
     for (operation, documented) in rows.into_iter().filter(|(operation, _)| !SKIPPED.contains(operation)) {
@@ -45,9 +49,7 @@ fn api_operations_match_the_compatibility_table() {
     assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
-/// Parses the operation and its status in a row of the table.
-fn row(line: &str) -> Option<(&str, &str)> {
-    let mut cells = line.strip_prefix("| `")?.split(" | ");
-    let operation = cells.next()?.strip_suffix('`').filter(|operation| operation.contains(" /"))?;
-    Some((operation, cells.next()?))
+/// Returns the operations that a part of the page names, such as `GET /info`.
+fn operations(text: &str) -> impl Iterator<Item = &str> {
+    text.split('`').skip(1).step_by(2).filter(|code| code.contains(" /"))
 }

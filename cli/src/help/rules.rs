@@ -27,13 +27,31 @@ fn all_commands() -> Vec<(String, Command)> {
     all
 }
 
+/// The columns of the table of commands in `docs/COMPATIBILITY.md`, after the one that names the group.
+const AS_IN_DOCKER: usize = 1;
+const MISSING: usize = 2;
+const ONLY_IN_SKEP: usize = 3;
+
+/// Returns the paths of the commands in some columns of that table.
+fn documented_commands(columns: &[usize]) -> Vec<String> {
+    let page = include_str!("../../../docs/COMPATIBILITY.md");
+    let mut paths = Vec::new();
+    for row in page.lines().filter_map(|line| line.strip_prefix("| `skep")) {
+        let cells: Vec<&str> = row.split('|').collect();
+        let group = cells[0].trim_matches([' ', '`']);
+        for &column in columns {
+            let names = cells[column].split('`').skip(1).step_by(2);
+            paths.extend(names.map(|name| format!("{group} {name}").trim().to_owned()));
+        }
+    }
+    paths
+}
+
 /// Returns the commands whose form neither `docker` nor `dockerd` dictates.
 fn own_commands() -> Vec<(String, Command)> {
-    let table = include_str!("../../../docs/COMPATIBILITY.md");
-    let is_dockers =
-        |path: &str| ["available", "missing"].iter().any(|state| table.contains(&format!("| `{path}` | {state} |")));
+    let dockers = documented_commands(&[AS_IN_DOCKER, MISSING]);
     let mut all = all_commands();
-    all.retain(|(path, _)| !is_dockers(path) && path != "daemon" && path != "swarm inspect");
+    all.retain(|(path, _)| !dockers.contains(path) && path != "daemon" && path != "swarm inspect");
     assert!(all.len() > 50);
     all
 }
@@ -48,6 +66,14 @@ fn with_option(commands: Vec<(String, Command)>, name: &str) -> Vec<String> {
         Vec::from_iter(commands.into_iter().filter_map(|(path, command)| option(&command, name).map(|_| path)));
     paths.sort();
     paths
+}
+
+#[test]
+fn all_commands_are_in_the_compatibility_table() {
+    let documented = documented_commands(&[AS_IN_DOCKER, MISSING, ONLY_IN_SKEP]);
+    for (path, _) in all_commands() {
+        assert!(documented.contains(&path), "{path} is missing: run scripts/compare-commands");
+    }
 }
 
 #[test]
