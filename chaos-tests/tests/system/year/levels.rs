@@ -29,7 +29,7 @@ for dir in data/* run exec backups backups/snapshots; do
 done
 "#;
 
-/// The levels that take more than half a year to reach their limits in `docs/reference/growth.md`.
+/// The levels that take more than half a year to reach their limits in `docs/reference/limits.md`.
 const LIMITS: [(&str, u64); 6] = [
     ("KiB data/audit.log", 8 << 10),
     ("KiB data/metrics", 40_000),
