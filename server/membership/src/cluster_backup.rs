@@ -11,7 +11,6 @@ use futures::{FutureExt as _, StreamExt as _};
 use skep_backup::{permanent, seal, temporary};
 use skep_engine::Engine;
 use skep_images::sharing::directory;
-use skep_manager::Manager;
 use skep_manager::recovery::{ClusterSettings, backed_up_objects};
 use skep_manager_core::access::owned_images;
 use skep_manager_core::nodes::images::service_images;
@@ -24,6 +23,8 @@ use skep_raft_store::Tables;
 use skep_transport::BulkEndpoint;
 use skep_worker::ClusterExporter;
 use tokio::sync::watch;
+
+use crate::local_manager::Role;
 
 /// The name of the file with the state. All other files are layers.
 pub(super) const STATE_FILE: &str = "state";
@@ -106,7 +107,7 @@ impl ClusterState {
 
 /// Writes the files of a backup while this node is a manager.
 pub(super) struct Exporter {
-    pub(super) manager: watch::Receiver<Option<Manager>>,
+    pub(super) role: watch::Receiver<Role>,
     pub(super) engine: Arc<Engine>,
     pub(super) bulk: BulkEndpoint,
 }
@@ -119,7 +120,7 @@ impl ClusterExporter for Exporter {
         time: Timestamp,
     ) -> BoxFuture<'a, Result<(), WorkError>> {
         async move {
-            let manager = self.manager.borrow().clone().ok_or_else(|| temporary("this node is not a manager"))?;
+            let manager = self.role.borrow().manager().ok_or_else(|| temporary("this node is not a manager"))?;
             let tables = manager.read().await.map_err(|error| temporary(with_causes(&error)))?;
             let cluster = tables.cluster().ok_or_else(|| temporary("this manager has no state yet"))?;
             let mut summary = Summary {

@@ -11,8 +11,9 @@ use skep_model::{
 };
 use skep_pki::{JoinToken, NodeIdentity, PendingIdentity, RootAuthority, Serial, Subject, UnlockKey};
 
-use super::active::{self, ActiveNode};
+use super::active::ActiveNode;
 use super::address::{advertise_addr, listen_addr, match_address_family};
+use super::credentials::tls_info;
 use super::state::NodeStateFile;
 use super::{Swarm, SwarmError, check_data_path_port, data_path, failed, ports};
 
@@ -114,7 +115,7 @@ impl Swarm {
             id: node,
             meta: Meta::default(),
             spec: NodeSpec { role: NodeRole::Manager, availability: request.availability, ..NodeSpec::default() },
-            description: self.description(active::tls_info(&identity).map_err(|error| to_error(&error))?),
+            description: self.description(tls_info(&identity).map_err(|error| to_error(&error))?),
             status: NodeStatus::default(),
             raft: None,
             bulk_port: state.bulk_port(),
@@ -144,15 +145,15 @@ impl Swarm {
         let node = ActiveNode::start(self, identity, state, None)?;
         let unlock_key = cluster.unlock_key.clone();
         let bootstrapped = async {
-            let manager = node.start_first_manager(None).await?;
+            let manager = node.manager.start_first(None).await?;
             match restored {
                 None => manager.bootstrap(advertise, cluster, first).await?,
                 Some(objects) => {
                     manager.bootstrap_with(advertise, cluster, first, objects).await?;
-                    node.finish_restore()?;
+                    node.state.finish_restore()?;
                 }
             }
-            node.lock_keys(&unlock_key).await?;
+            node.credentials.lock_keys(&unlock_key).await?;
             anyhow::Ok(manager)
         };
         let manager = match bootstrapped.await {
@@ -162,8 +163,8 @@ impl Swarm {
                 return Err(error);
             }
         };
-        node.start_agent();
-        node.await_ready(&manager).await;
+        node.start_agent(self);
+        node.manager.await_ready(&manager).await;
         *self.active.write().await = Some(node);
         Ok(())
     }

@@ -31,7 +31,7 @@ impl Swarm {
     /// has expired only gets a new certificate.
     pub async fn join(&self, request: JoinRequest) -> Result<(), SwarmError> {
         let _guard = self.membership_lock.lock().await;
-        let expired = self.active().await.filter(|node| node.has_expired());
+        let expired = self.active().await.filter(|node| node.credentials.has_expired());
         if expired.is_none() {
             self.require_not_member().await?;
         }
@@ -61,7 +61,9 @@ impl Swarm {
         }
         if let Some(node) = expired {
             let identity =
-                admission::join(&managers, &token, &request.token, "", Some(&node.tls), JOIN_TIMEOUT).await?.identity;
+                admission::join(&managers, &token, &request.token, "", Some(&node.credentials.tls), JOIN_TIMEOUT)
+                    .await?
+                    .identity;
             return node
                 .return_with(identity, &managers[0])
                 .await
@@ -97,12 +99,12 @@ impl Swarm {
     async fn start_joined_node(&self, identity: NodeIdentity, state: NodeStateFile) -> anyhow::Result<()> {
         state.save_with_identity(&self.config.dir, &identity)?;
         let node = ActiveNode::start(self, identity, state, None)?;
-        if let Err(error) = node.ensure_manager().await {
+        if let Err(error) = node.manager.ensure_running().await {
             node.stop().await;
             return Err(error);
         }
-        node.start_agent();
-        let mut role = node.wanted_role.subscribe();
+        node.start_agent(self);
+        let mut role = node.manager.wanted_role.subscribe();
         *self.active.write().await = Some(node);
 
         // The cluster learns the host name with the first session, and a script may use that name next. The node has joined

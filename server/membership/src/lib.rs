@@ -6,18 +6,24 @@
 mod active;
 mod address;
 mod admission;
+mod autolock;
 mod cluster_backup;
 mod cluster_ports;
+mod credentials;
 mod events;
 mod init;
 mod join;
+mod local_manager;
 mod locking;
 pub mod ports;
 #[cfg(test)]
 mod power_loss;
 mod reconnection;
 mod recovery;
+mod renewal;
 mod restore;
+mod saved_state;
+mod session;
 mod state;
 
 use std::num::NonZeroU8;
@@ -28,12 +34,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 pub use active::ActiveNode;
-use active::AutolockKeys;
 use anyhow::Context as _;
 use events::EventLog;
 pub use events::SwarmEvent;
 pub use init::InitRequest;
 pub use join::JoinRequest;
+use locking::AutolockKeys;
 pub use restore::{BackedUpCluster, RestoreRequest, RestoreSource, RestoreSummary, running_managers};
 use skep_csi::Drivers;
 use skep_engine::Engine;
@@ -313,15 +319,9 @@ impl Swarm {
                     return Err(error);
                 }
             }
-            // Do not wait until this manager has joined the Raft group, because that can take long
-            // and the agent works without it. `supervise_manager` starts the manager in the
-            // background.
-            None if node.must_join_raft() => {
-                node.set_failure(Some(skep_manager::ManagerError::MissingState.to_string()))
-            }
-            None => node.set_failure(node.ensure_manager().await.err().map(|error| format!("{error:#}"))),
+            None => node.manager.resume().await,
         }
-        node.start_agent();
+        node.start_agent(self);
         *self.active.write().await = Some(node);
         Ok(())
     }
@@ -331,7 +331,7 @@ impl Swarm {
         let load = || {
             let identity = NodeIdentity::load(&self.certificates(), autolock.map(AutolockKeys::lock))?;
             let identity = identity.context("the node's certificate is missing")?;
-            active::tls_info(&identity)?;
+            credentials::tls_info(&identity)?;
             skep_pki::TlsIdentity::new(identity.clone())?;
             anyhow::Ok(identity)
         };
@@ -450,7 +450,7 @@ impl Swarm {
     pub async fn manager(&self) -> Result<Manager, SwarmError> {
         let none = || self.inactive().map_or(SwarmError::NoSwarm, SwarmError::from);
         let active = self.active.read().await.clone().ok_or_else(none)?;
-        if active.has_expired() && !active.is_manager() {
+        if active.credentials.has_expired() && !active.is_manager() {
             return Err(SwarmError::Refused("the certificate of this worker has expired, or its clock is wrong. To return to the cluster with all data, run the command here that 'skep swarm join-token worker' prints on a manager".to_owned()));
         }
         // A refused copy of a manager has no leader. The usual error for that would recommend a disaster recovery.
@@ -482,7 +482,7 @@ impl Swarm {
         if let Some(manager) = node.manager()
             && reason != LeaveReason::Removed
         {
-            node.demote_self(&manager).await;
+            node.manager.demote_self(&manager).await;
         }
         *self.active.write().await = None;
         node.stop().await;
@@ -573,7 +573,7 @@ impl Swarm {
                 labels: self.config.labels.clone(),
             },
             tls,
-            // `ActiveNode::start` sets `data_path`, and the agent sets `csi`.
+            // `ActiveNode::start_agent` sets `data_path`, and the agent sets `csi`.
             data_path: None,
             addresses: address::host_addrs(),
             routed_subnets: self.engine.networks().routed_subnets(),

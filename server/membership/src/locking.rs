@@ -1,21 +1,32 @@
 //! Encryption of this manager's keys on disk while the swarm's autolock is on.
 
 use std::path::Path;
-use std::sync::Arc;
-use std::time::Duration;
 
 use skep_manager::Manager;
-use skep_model::{ObjectKey, SecretBytes};
+use skep_model::SecretBytes;
 use skep_pki::{KeyLock, NodeIdentity, UnlockKey};
-use skep_raft_store::Commit;
-use tokio::sync::broadcast::Receiver;
-use tokio::sync::broadcast::error::RecvError;
 
-use super::active::{ActiveNode, AutolockKeys};
 use crate::state::LOCK_FILE;
 
-/// Interval at which the unlock key is checked even if no change was reported.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The two keys of autolock: `lock` encrypts this manager's key files, and the user's unlock key
+/// encrypts `lock`.
+pub(super) struct AutolockKeys {
+    pub(super) lock: KeyLock,
+    /// The unlock key as text, in the form that users enter.
+    pub(super) key: SecretBytes,
+    /// Whether all keys on disk are encrypted.
+    pub(super) complete: bool,
+}
+
+impl AutolockKeys {
+    pub(super) const fn new(lock: KeyLock, key: SecretBytes) -> Self {
+        Self { lock, key, complete: false }
+    }
+
+    pub(super) const fn lock(&self) -> &KeyLock {
+        &self.lock
+    }
+}
 
 /// The files with a manager's keys.
 pub(super) struct KeyFiles<'a> {
@@ -61,68 +72,5 @@ impl KeyFiles<'_> {
             Manager::lock_store(self.raft, before, after)?;
         }
         Ok(())
-    }
-}
-
-impl ActiveNode {
-    /// Encrypts this manager's keys on disk. After a restart, the manager then needs the unlock key
-    /// `key`. If `key` is empty, decrypts the keys on disk instead.
-    pub(super) async fn lock_keys(&self, key: &SecretBytes) -> anyhow::Result<()> {
-        let mut autolock = self.autolock.lock().await;
-        let files =
-            KeyFiles { identity: &self.tls.identity(), certificates: &self.certificates, raft: &self.raft_dir() };
-        files.lock(&mut autolock, key)
-    }
-
-    /// Applies changes of the swarm's unlock key while this node is a manager.
-    pub(super) async fn follow_autolock(self: Arc<Self>) {
-        let mut managers = self.manager.subscribe();
-        loop {
-            let manager = managers.borrow_and_update().clone();
-            let mut commits = manager.as_ref().map(|manager| manager.store().watch());
-            tokio::select! {
-                () = self.stop.cancelled() => return,
-                changed = managers.changed() => if changed.is_ok() { continue } else { return },
-                () = catch_up(manager.as_ref()) => {}
-            }
-            loop {
-                let key = manager.as_ref().and_then(|manager| Some(manager.stale_view().cluster()?.unlock_key.clone()));
-                if let Some(key) = key
-                    && let Err(error) = self.lock_keys(&key).await
-                {
-                    tracing::error!(error = format!("{error:#}"), "cannot lock this manager's keys: trying again");
-                }
-                tokio::select! {
-                    () = self.stop.cancelled() => return,
-                    changed = managers.changed() => match changed {
-                        Ok(()) => break,
-                        Err(_) => return,
-                    },
-                    () = cluster_changed(&mut commits) => {}
-                    () = tokio::time::sleep(CHECK_INTERVAL) => {}
-                }
-            }
-        }
-    }
-}
-
-/// Waits until the manager has applied all committed changes. After a crash, its state can be older
-/// than the key files, which would then be locked with an old key or not at all.
-async fn catch_up(manager: Option<&Manager>) {
-    let Some(manager) = manager else { return };
-    // A failed read has already waited for a leader.
-    while manager.read().await.is_err() {}
-}
-
-/// Waits for a commit that changes the cluster's settings.
-async fn cluster_changed(commits: &mut Option<Receiver<Arc<Commit>>>) {
-    let Some(receiver) = commits else { return std::future::pending().await };
-    loop {
-        match receiver.recv().await {
-            Ok(commit) if commit.changes.iter().any(|change| matches!(change.key, ObjectKey::Cluster(_))) => return,
-            Ok(_) => {}
-            Err(RecvError::Lagged(_)) => return,
-            Err(RecvError::Closed) => return std::future::pending().await,
-        }
     }
 }

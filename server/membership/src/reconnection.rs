@@ -28,7 +28,7 @@ impl Swarm {
         let own = usable_addrs();
         let port = node.state().listen.port();
         targets.retain(|target| own.iter().all(|(_, addr)| *addr != target.ip()));
-        node.hints.send_replace(targets.iter().map(ToString::to_string).collect());
+        node.manager.hints.send_replace(targets.iter().map(ToString::to_string).collect());
         let calls = Vec::from_iter(targets.iter().map(|target| async {
             let error = node.bulk().announce_address(target.ip(), port).await.err()?;
             Some(format!("cannot reach the node at {}: {error:#}", target.ip()))
@@ -39,14 +39,14 @@ impl Swarm {
     /// Restarts the manager and the agent if the host has got another address. Containers keep running.
     pub(super) async fn follow_own_address(&self) {
         let Ok(_guard) = self.membership_lock.try_lock() else { return };
-        self.active().await.inspect(|node| node.record_own_address());
+        self.active().await.inspect(|node| node.manager.record_own_address());
         let Some(node) = self.active().await.filter(|node| node.state().follow_interfaces(&usable_addrs())) else {
             return;
         };
         *self.active.write().await = None;
         node.stop().await;
         let state = node.state();
-        let autolock = node.autolock.lock().await.take();
+        let autolock = node.credentials.take_autolock().await;
         wait_for_shutdown(node).await;
         if let Err(error) = self.start_node(state, autolock, None).await {
             self.set_inactive(Some(Inactive::Failed(format!("{error:#}"))));

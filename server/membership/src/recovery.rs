@@ -50,7 +50,7 @@ impl Swarm {
             Some(node) => {
                 *self.active.write().await = None;
                 node.stop().await;
-                let autolock = node.autolock.lock().await.take();
+                let autolock = node.credentials.take_autolock().await;
                 wait_for_shutdown(node).await;
                 autolock
             }
@@ -66,7 +66,7 @@ impl Swarm {
         self.set_inactive(None);
         let node = self.node().await?;
         let manager = self.manager().await?;
-        node.await_ready(&manager).await;
+        node.manager.await_ready(&manager).await;
         tracing::warn!(node = %node.id(), "recovered the cluster with this node as its only manager");
         Ok(node.id().to_string())
     }
@@ -76,11 +76,11 @@ impl ActiveNode {
     /// Starts the manager as the only one of the recovered swarm, with the address `addr`. Replaces
     /// the node's certificate, which may be damaged, or have expired if it comes from a backup.
     pub(super) async fn start_recovered_manager(&self, addr: String) -> anyhow::Result<()> {
-        let manager = self.start_first_manager(Some(addr)).await?;
-        let had_expired = !self.tls.peer().is_valid_at(SystemTime::now());
+        let manager = self.manager.start_first(Some(addr)).await?;
+        let had_expired = self.credentials.has_expired();
         let stored = current_key(&*manager.read().await?, self.id());
         let generation = stored.map_or(0, |key| key.generation).saturating_add(SKIPPED_GENERATIONS);
-        self.issue_own_certificate(&manager, PendingIdentity::generate()?, generation).await?;
+        self.credentials.issue_own_certificate(&manager, PendingIdentity::generate()?, generation).await?;
         tracing::info!(had_expired, "replaced this node's certificate");
         Ok(())
     }
