@@ -44,9 +44,7 @@ pub(crate) fn nanos(text: Option<&String>) -> anyhow::Result<Option<Nanos>> {
 
 /// Parses a positive duration that may also be a number of days, such as `90d`.
 pub(crate) fn lifetime(text: &str) -> Result<std::time::Duration, &'static str> {
-    let days = |number: &str| parse_duration(&format!("{}h", number.parse::<u16>().ok()?)).map(|hours| hours * 24);
-    let duration = text.strip_suffix('d').map_or_else(|| parse_duration(text), days);
-    duration.filter(|it| !it.is_zero()).ok_or("expected a duration such as 30m, 12h or 90d")
+    parse_duration(text).filter(|it| !it.is_zero()).ok_or("expected a duration such as 30m, 12h or 90d")
 }
 
 /// Parses an optional size in bytes. `-1` means unlimited.

@@ -76,29 +76,38 @@ impl Nanos {
     }
 }
 
-/// Parses a duration in Go's format: `1h30m`, `10s`, `1.5h`, `300ms`.
+/// Parses a duration in Go's format: `1h30m`, `10s`, `1.5h`, `300ms`, `0`. As in Compose files, there are also days and
+/// weeks: `90d`, `2w`.
 #[must_use]
 pub fn parse_duration(text: &str) -> Option<Duration> {
-    let mut rest = text;
+    let mut rest = text.trim_prefix('+');
+    match rest {
+        "" => return None,
+        "0" => return Some(Duration::ZERO),
+        _ => {}
+    }
+
+    let is_number = |c: char| c.is_ascii_digit() || c == '.';
     let mut total = Duration::ZERO;
     while !rest.is_empty() {
-        let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let number: f64 = rest[..end].parse().ok()?;
-        rest = &rest[end..];
-        let end = rest.find(|c: char| c.is_ascii_digit()).unwrap_or(rest.len());
-        let unit = match &rest[..end] {
+        let (number, tail) = rest.split_at(rest.find(|c| !is_number(c))?);
+        let (unit, tail) = tail.split_at(tail.find(is_number).unwrap_or(tail.len()));
+        let unit_seconds = match unit {
+            "w" => 604_800.0,
+            "d" => 86_400.0,
             "h" => 3600.0,
             "m" => 60.0,
             "s" => 1.0,
             "ms" => 1e-3,
-            "us" | "µs" => 1e-6,
+            // Go accepts both the micro sign and the Greek letter.
+            "us" | "µs" | "μs" => 1e-6,
             "ns" => 1e-9,
             _ => return None,
         };
-        total = total.checked_add(Duration::try_from_secs_f64(number * unit).ok()?)?;
-        rest = &rest[end..];
+        total = total.checked_add(Duration::try_from_secs_f64(number.parse::<f64>().ok()? * unit_seconds).ok()?)?;
+        rest = tail;
     }
-    (!text.is_empty()).then_some(total)
+    Some(total)
 }
 
 /// Parses a size such as `10m`, `1.5g`, `512 KiB` or a number of bytes. `-1` means no limit.
@@ -125,6 +134,7 @@ pub fn parse_limit(text: &str) -> Option<u64> {
         _ => return None,
     };
     let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
+    let whole = if number.starts_with('.') { "0" } else { whole };
     // More digits make no difference for whole bytes.
     let fraction = &fraction[..fraction.len().min(18)];
     let scale = 10_u128.pow(u32::try_from(fraction.len()).ok()?);
@@ -146,6 +156,8 @@ mod tests {
         for (text, size) in [
             ("10", Some(10)),
             ("1.5g", Some(3 << 29)),
+            (".5k", Some(512)),
+            (".", None),
             ("512 KiB", Some(512 << 10)),
             ("2T", Some(2 << 40)),
             ("-1", Some(u64::MAX)),
@@ -165,6 +177,8 @@ mod tests {
         assert_eq!(parse_duration("1h30m"), Some(Duration::from_secs(5400)));
         assert_eq!(parse_duration("1.5s"), Some(Duration::from_millis(1500)));
         assert_eq!(parse_duration("300ms"), Some(Duration::from_millis(300)));
+        assert_eq!(parse_duration("+1w1d.5h"), Some(Duration::from_secs(8 * 86_400 + 1800)));
+        assert_eq!(parse_duration("0"), Some(Duration::ZERO));
         assert_eq!((parse_duration(""), parse_duration("5"), parse_duration("5x")), (None, None, None));
     }
 }

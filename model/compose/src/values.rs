@@ -13,40 +13,14 @@ pub fn parse_enum<T: DeserializeOwned>(setting: &str, name: &str) -> anyhow::Res
 
 /// Parses a duration such as `1h30m`, `500ms` or `10s`, and returns it in nanoseconds.
 pub fn duration(text: &str) -> anyhow::Result<i64> {
-    let invalid = || anyhow::anyhow!("invalid duration {text:?}: use a value such as 500ms, 10s, 5m or 1h30m");
-    if text == "0" {
-        return Ok(0);
-    }
-    let mut total = 0f64;
-    let mut rest = text.trim_prefix('+');
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(invalid)?;
-        let number: f64 = rest[..digits].parse().map_err(|_| invalid())?;
-        let unit_len = rest[digits..].find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(rest.len() - digits);
-        let unit = match &rest[digits..digits + unit_len] {
-            "ns" => 1.0,
-            "us" | "µs" | "μs" => 1e3,
-            "ms" => 1e6,
-            "s" => 1e9,
-            "m" => 60e9,
-            "h" => 3600e9,
-            "d" => 86_400e9,
-            "w" => 604_800e9,
-            _ => return Err(invalid()),
-        };
-        total += number * unit;
-        rest = &rest[digits + unit_len..];
-    }
-    if text.is_empty() {
-        return Err(invalid());
-    }
-    #[expect(clippy::cast_possible_truncation, reason = "i64 nanoseconds are enough for 292 years")]
-    Ok(total.round() as i64)
+    let duration = skep_model::units::parse_duration(text)
+        .with_context(|| format!("invalid duration {text:?}: use a value such as 500ms, 10s, 5m or 1h30m"))?;
+    Ok(skep_model::units::Nanos::from(duration).0)
 }
 
 /// Parses a size such as `512m`, and returns it in bytes.
 pub fn size(text: &str) -> anyhow::Result<i64> {
-    skep_model::units::parse_limit(&if text.starts_with('.') { format!("0{text}") } else { text.to_owned() })
+    skep_model::units::parse_limit(text)
         .and_then(|bytes| i64::try_from(bytes).ok())
         .with_context(|| format!("invalid size {text:?}: use a value such as 512m or 2g, or a number of bytes"))
 }
