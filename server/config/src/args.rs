@@ -1,5 +1,4 @@
-//! The daemon's command-line flags, and the format of its configuration file, which has the same
-//! keys.
+//! The daemon's settings as the user has written them. One type holds either the flags or the configuration file.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -8,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 /// Flags of `skep daemon`. Flags that dockerd also has use the same names.
-#[derive(Clone, Debug, Default, clap::Args)]
+#[derive(Clone, Debug, Default, clap::Args, Deserialize)]
+#[serde(rename_all = "kebab-case", default)]
 pub struct DaemonArgs {
     /// Daemon socket to listen on: unix://PATH, tcp://HOST:PORT, or fd:// for systemd socket
     /// activation (repeatable)
@@ -25,9 +25,11 @@ pub struct DaemonArgs {
     pub pidfile: Option<PathBuf>,
     /// Daemon configuration file in JSON format [default: /etc/skep/daemon.json, if it exists]
     #[arg(long, value_name = "FILE")]
+    #[serde(skip)]
     pub config_file: Option<PathBuf>,
     /// Validate daemon configuration and exit
     #[arg(long)]
+    #[serde(skip)]
     pub validate: bool,
     /// Set the logging level: debug, info, warn, error or fatal [default: info]
     #[arg(short = 'l', long, value_name = "LEVEL")]
@@ -50,12 +52,15 @@ pub struct DaemonArgs {
     pub insecure_registries: Vec<String>,
     /// HTTP proxy URL to use for connections to registries
     #[arg(long, value_name = "URL")]
+    #[serde(skip)]
     pub http_proxy: Option<String>,
     /// HTTPS proxy URL to use for connections to registries
     #[arg(long, value_name = "URL")]
+    #[serde(skip)]
     pub https_proxy: Option<String>,
     /// Comma-separated list of hosts or IP addresses for which the proxy is skipped
     #[arg(long, value_name = "HOSTS")]
+    #[serde(skip)]
     pub no_proxy: Option<String>,
     /// Set the max concurrent layer downloads for each pull [default: 3]
     #[arg(long, value_name = "N")]
@@ -69,6 +74,7 @@ pub struct DaemonArgs {
     pub image_upload_rate: Option<String>,
     /// Default address pool for local networks, such as base=172.30.0.0/16,size=24 (repeatable)
     #[arg(long = "default-address-pool", value_name = "POOL")]
+    #[serde(skip)]
     pub default_address_pools: Vec<String>,
     /// IP address and subnet of the default bridge, such as 192.168.5.1/24
     #[arg(long, value_name = "CIDR")]
@@ -96,6 +102,7 @@ pub struct DaemonArgs {
     pub userland_proxy: Option<bool>,
     /// Default network option for a driver, as DRIVER=NAME=VALUE (repeatable)
     #[arg(long = "default-network-opt", value_name = "OPTION")]
+    #[serde(skip)]
     pub default_network_opts: Vec<String>,
     /// IP address that the special 'host-gateway' string in --add-host resolves to, one each for
     /// IPv4 and IPv6 (repeatable) [default: IP address of the network's gateway]
@@ -112,9 +119,11 @@ pub struct DaemonArgs {
     pub dns_search: Vec<String>,
     /// Default ulimit for containers, as NAME=SOFT[:HARD] (repeatable)
     #[arg(long = "default-ulimit", value_name = "ULIMIT")]
+    #[serde(skip)]
     pub default_ulimits: Vec<String>,
     /// Default shm size for containers [default: 64m]
     #[arg(long, value_name = "SIZE")]
+    #[serde(skip)]
     pub default_shm_size: Option<String>,
     /// Default IPC mode for containers: private or shareable [default: private]
     #[arg(long, value_name = "MODE")]
@@ -131,6 +140,7 @@ pub struct DaemonArgs {
     /// Directory with CDI (Container Device Interface) specifications; an empty value disables CDI
     /// (repeatable) [default: /etc/cdi, /var/run/cdi]
     #[arg(long = "cdi-spec-dir", value_name = "DIR")]
+    #[serde(skip)]
     pub cdi_spec_dirs: Vec<String>,
     /// Path to the default seccomp profile [default: built-in]
     #[arg(long, value_name = "FILE")]
@@ -168,6 +178,7 @@ pub struct DaemonArgs {
     pub userns_remap: Option<String>,
     /// Register an additional OCI compatible runtime (repeatable)
     #[arg(long = "add-runtime", value_name = "NAME=PATH")]
+    #[serde(skip)]
     pub add_runtimes: Vec<String>,
     /// Default OCI runtime for containers [default: runc, which is built in]
     #[arg(long, value_name = "NAME")]
@@ -181,6 +192,7 @@ pub struct DaemonArgs {
     pub log_driver: Option<String>,
     /// Default log driver option for containers (repeatable)
     #[arg(long = "log-opt", value_name = "NAME=VALUE")]
+    #[serde(skip)]
     pub log_opts: Vec<String>,
     /// Address and port to serve Prometheus metrics on
     #[arg(long, value_name = "HOST:PORT")]
@@ -213,7 +225,38 @@ pub struct DaemonArgs {
     #[arg(long, value_name = "FILE")]
     pub tlskey: Option<PathBuf>,
     #[command(flatten)]
+    #[serde(skip)]
     pub fixed: DockerdCompatArgs,
+
+    // The file has these settings in another form than the flags, or they have no flag.
+    #[arg(skip)]
+    pub proxies: ProxiesJson,
+    #[arg(skip)]
+    #[serde(rename = "default-address-pools")]
+    pub default_address_pools_json: Vec<PoolJson>,
+    #[arg(skip)]
+    #[serde(rename = "default-network-opts")]
+    pub default_network_opts_json: BTreeMap<String, BTreeMap<String, String>>,
+    #[arg(skip)]
+    pub host_gateway_ip: Option<String>,
+    #[arg(skip)]
+    #[serde(rename = "default-ulimits")]
+    pub default_ulimits_json: BTreeMap<String, UlimitJson>,
+    #[arg(skip)]
+    #[serde(rename = "default-shm-size")]
+    pub default_shm_size_json: Option<SizeJson>,
+    #[arg(skip)]
+    #[serde(rename = "cdi-spec-dirs")]
+    pub cdi_spec_dirs_json: Option<Vec<String>>,
+    #[arg(skip)]
+    pub runtimes: BTreeMap<String, RuntimeJson>,
+    #[arg(skip)]
+    #[serde(rename = "log-opts")]
+    pub log_opts_json: BTreeMap<String, String>,
+    /// All other keys. `fixed::check` validates them.
+    #[arg(skip)]
+    #[serde(flatten)]
+    pub others: Map<String, Value>,
 }
 
 /// Flags of dockerd that have only one possible value in Skep. See [`fixed`](super::fixed).
@@ -288,86 +331,17 @@ pub struct DockerdCompatArgs {
     pub storage_opts: Vec<String>,
 }
 
-/// The contents of the configuration file.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "kebab-case", default)]
-pub(super) struct ConfigFile {
-    pub(super) hosts: Vec<String>,
-    pub(super) data_root: Option<PathBuf>,
-    pub(super) exec_root: Option<PathBuf>,
-    pub(super) pidfile: Option<PathBuf>,
-    pub(super) log_level: Option<String>,
-    pub(super) log_format: Option<String>,
-    pub(super) debug: bool,
-    pub(super) group: Option<String>,
-    pub(super) registry_mirrors: Vec<String>,
-    pub(super) insecure_registries: Vec<String>,
-    pub(super) proxies: ProxiesJson,
-    pub(super) max_concurrent_downloads: Option<usize>,
-    pub(super) max_concurrent_uploads: Option<usize>,
-    pub(super) image_upload_rate: Option<String>,
-    pub(super) default_address_pools: Vec<PoolJson>,
-    pub(super) bip: Option<String>,
-    pub(super) fixed_cidr: Option<String>,
-    pub(super) ipv6: Option<bool>,
-    pub(super) fixed_cidr_v6: Option<String>,
-    pub(super) mtu: Option<u32>,
-    pub(super) ip: Option<String>,
-    pub(super) ip_forward_no_drop: Option<bool>,
-    pub(super) userland_proxy: Option<bool>,
-    pub(super) default_network_opts: BTreeMap<String, BTreeMap<String, String>>,
-    pub(super) host_gateway_ip: Option<String>,
-    pub(super) host_gateway_ips: Vec<String>,
-    pub(super) dns: Vec<String>,
-    pub(super) dns_opts: Vec<String>,
-    pub(super) dns_search: Vec<String>,
-    pub(super) default_ulimits: BTreeMap<String, UlimitJson>,
-    pub(super) default_shm_size: Option<SizeJson>,
-    pub(super) default_ipc_mode: Option<String>,
-    pub(super) default_cgroupns_mode: Option<String>,
-    pub(super) init: Option<bool>,
-    pub(super) init_path: Option<PathBuf>,
-    pub(super) cdi_spec_dirs: Option<Vec<String>>,
-    pub(super) seccomp_profile: Option<PathBuf>,
-    pub(super) swarm_default_advertise_addr: Option<String>,
-    pub(super) labels: Vec<String>,
-    pub(super) node_generic_resources: Vec<String>,
-    pub(super) storage_driver: Option<String>,
-    pub(super) live_restore: Option<bool>,
-    pub(super) exec_opts: Vec<String>,
-    pub(super) cgroup_parent: Option<String>,
-    pub(super) no_new_privileges: Option<bool>,
-    pub(super) userns_remap: Option<String>,
-    pub(super) runtimes: BTreeMap<String, RuntimeJson>,
-    pub(super) default_runtime: Option<String>,
-    pub(super) icc: Option<bool>,
-    pub(super) log_driver: Option<String>,
-    pub(super) log_opts: BTreeMap<String, String>,
-    pub(super) metrics_addr: Option<String>,
-    pub(super) overlay_key_period: Option<String>,
-    pub(super) raft_heartbeat: Option<String>,
-    pub(super) data_path_queues: Option<u8>,
-    pub(super) reboot_command: Option<String>,
-    pub(super) tlsverify: bool,
-    pub(super) tlscacert: Option<PathBuf>,
-    pub(super) tlscert: Option<PathBuf>,
-    pub(super) tlskey: Option<PathBuf>,
-    /// All other keys. `fixed::check` validates them.
-    #[serde(flatten)]
-    pub(super) others: Map<String, Value>,
-}
-
-#[derive(Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
-pub(super) struct ProxiesJson {
+pub struct ProxiesJson {
     pub(super) http_proxy: Option<String>,
     pub(super) https_proxy: Option<String>,
     pub(super) no_proxy: Option<String>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
-pub(super) struct UlimitJson {
+pub struct UlimitJson {
     /// The name of the limit. Defaults to the key of the entry in `default-ulimits`.
     #[serde(default)]
     pub(super) name: String,
@@ -376,23 +350,23 @@ pub(super) struct UlimitJson {
 }
 
 /// A size: a number of bytes, or a text such as `64m`.
-#[derive(Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(untagged, expecting = "expected a number of bytes or a size such as 64m")]
-pub(super) enum SizeJson {
+pub enum SizeJson {
     Bytes(u64),
     Text(String),
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(super) struct RuntimeJson {
+pub struct RuntimeJson {
     pub(super) path: PathBuf,
     #[serde(default)]
     pub(super) runtime_args: Vec<String>,
 }
 
-#[derive(Debug, Deserialize)]
-pub(super) struct PoolJson {
+#[derive(Clone, Debug, Deserialize)]
+pub struct PoolJson {
     pub(super) base: String,
     pub(super) size: u8,
 }

@@ -7,7 +7,7 @@ use skep_engine::{CgroupDriver, ContainerDefaults};
 use skep_model::container::Ulimit;
 use skep_model::units::parse_size;
 
-use super::args::{ConfigFile, DaemonArgs, SizeJson};
+use super::args::{DaemonArgs, SizeJson};
 
 /// The standard directories for CDI specs: static files, and files generated at boot.
 const CDI_DIRS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
@@ -27,7 +27,7 @@ pub struct ContainerSettings {
 }
 
 impl ContainerSettings {
-    pub(super) fn read(args: &DaemonArgs, file: &ConfigFile, problems: &mut Vec<String>) -> Self {
+    pub(super) fn read(args: &DaemonArgs, file: &DaemonArgs, problems: &mut Vec<String>) -> Self {
         let mut mode =
             |name: &str, configured: Option<&String>, known: [&str; 2]| match configured.map_or("", String::as_str) {
                 "" => false,
@@ -97,20 +97,20 @@ fn cgroup_driver(options: &[String], problems: &mut Vec<String>) -> CgroupDriver
 /// Returns the directories to search for Container Device Interface (CDI) specs: those from the
 /// command line, else from the configuration file, else the defaults. Empty strings are skipped.
 /// Returns no directories if the file sets `features.cdi` to false.
-fn cdi_dirs(args: &DaemonArgs, file: &ConfigFile) -> Vec<PathBuf> {
+fn cdi_dirs(args: &DaemonArgs, file: &DaemonArgs) -> Vec<PathBuf> {
     if file.others.get("features").is_some_and(|features| features["cdi"] == false) {
         return Vec::new();
     }
     let configured =
-        if args.cdi_spec_dirs.is_empty() { file.cdi_spec_dirs.as_ref() } else { Some(&args.cdi_spec_dirs) };
+        if args.cdi_spec_dirs.is_empty() { file.cdi_spec_dirs_json.as_ref() } else { Some(&args.cdi_spec_dirs) };
     match configured {
         None => CDI_DIRS.map(PathBuf::from).to_vec(),
         Some(dirs) => dirs.iter().filter(|dir| !dir.is_empty()).map(PathBuf::from).collect(),
     }
 }
 
-fn ulimits(args: &DaemonArgs, file: &ConfigFile, problems: &mut Vec<String>) -> Vec<Ulimit> {
-    let from_file = file.default_ulimits.iter().map(|(name, limit)| {
+fn ulimits(args: &DaemonArgs, file: &DaemonArgs, problems: &mut Vec<String>) -> Vec<Ulimit> {
+    let from_file = file.default_ulimits_json.iter().map(|(name, limit)| {
         let name = if limit.name.is_empty() { name.clone() } else { limit.name.clone() };
         Ulimit { name, hard: limit.hard, soft: limit.soft }
     });
@@ -127,8 +127,8 @@ fn ulimits(args: &DaemonArgs, file: &ConfigFile, problems: &mut Vec<String>) -> 
     all
 }
 
-fn shm_size(args: &DaemonArgs, file: &ConfigFile, problems: &mut Vec<String>) -> i64 {
-    let size = match (&args.default_shm_size, &file.default_shm_size) {
+fn shm_size(args: &DaemonArgs, file: &DaemonArgs, problems: &mut Vec<String>) -> i64 {
+    let size = match (&args.default_shm_size, &file.default_shm_size_json) {
         (Some(text), _) | (None, Some(SizeJson::Text(text))) => parse_size(text),
         (None, Some(SizeJson::Bytes(bytes))) => Some(*bytes),
         (None, None) => return 0,
@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn container_defaults_are_read_from_flags_and_file() {
-        let file: ConfigFile = serde_json::from_str(
+        let file: DaemonArgs = serde_json::from_str(
             r#"{"dns": ["10.0.0.2"], "dns-search": ["example"], "default-shm-size": "128M", "init": true,
                 "default-ulimits": {"nofile": {"Name": "nofile", "Hard": 64000, "Soft": 100}},
                 "default-cgroupns-mode": "host"}"#,
@@ -206,7 +206,7 @@ mod tests {
             ..DaemonArgs::default()
         };
         let mut problems = Vec::new();
-        ContainerSettings::read(&args, &ConfigFile::default(), &mut problems);
+        ContainerSettings::read(&args, &DaemonArgs::default(), &mut problems);
         let reported = problems.join("; ");
         for part in [
             "nowhere",

@@ -3,7 +3,7 @@
 
 use serde_json::{Map, Value};
 
-use super::args::{ConfigFile, DaemonArgs};
+use super::args::DaemonArgs;
 
 /// The accepted values of a setting.
 enum AcceptedValues {
@@ -59,10 +59,10 @@ const FIXED: [(&str, AcceptedValues, &str); 24] = [
 ];
 
 /// Reports settings with rejected values, and settings with unknown names.
-pub(super) fn check(args: &DaemonArgs, file: &ConfigFile, problems: &mut Vec<String>) {
+pub(super) fn check(args: &DaemonArgs, file: &DaemonArgs, problems: &mut Vec<String>) {
     let flags: Map<String, Value> =
         serde_json::to_value(&args.fixed).ok().and_then(|given| given.as_object().cloned()).unwrap_or_default();
-    let verifies = args.tlsverify.unwrap_or(file.tlsverify);
+    let verifies = args.tlsverify.or(file.tlsverify).unwrap_or(false);
     for (name, value) in flags.iter().chain(&file.others) {
         let Some((_, accepts, reason)) = FIXED.iter().find(|(known, ..)| known == name) else {
             problems.push(format!("unknown setting {name}: see 'skep daemon --help'"));
@@ -139,7 +139,7 @@ mod tests {
         args.fixed.selinux_enabled = Some(true);
         args.fixed.storage_opts = vec!["dm.basesize=10G".into()];
         let mut problems = Vec::new();
-        check(&args, &ConfigFile::default(), &mut problems);
+        check(&args, &DaemonArgs::default(), &mut problems);
         assert_eq!(problems.len(), 2, "{problems:?}");
     }
 }

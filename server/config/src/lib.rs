@@ -165,7 +165,7 @@ impl DaemonConfig {
         let is_tls_disabled =
             args.fixed.tls == Some(false) || file.others.get("tls") == Some(&serde_json::Value::Bool(false));
         let tls = api_tls(
-            args.tlsverify.unwrap_or(file.tlsverify),
+            args.tlsverify.or(file.tlsverify).unwrap_or(false),
             [args.tlscacert.or(file.tlscacert), args.tlscert.or(file.tlscert), args.tlskey.or(file.tlskey)],
             &mut problems,
         );
@@ -199,7 +199,7 @@ impl DaemonConfig {
             no_new_privileges: args.no_new_privileges.or(file.no_new_privileges).unwrap_or(false),
             storage: storage(args.storage_driver.or(file.storage_driver), &mut problems),
             id_map: id_map(args.userns_remap.or(file.userns_remap), &mut problems),
-            log: log(args.log_driver.or(file.log_driver), &args.log_opts, file.log_opts, &mut problems),
+            log: log(args.log_driver.or(file.log_driver), &args.log_opts, file.log_opts_json, &mut problems),
             metrics_addr: args.metrics_addr.or(file.metrics_addr),
             overlay_key_period: key_period(args.overlay_key_period.or(file.overlay_key_period), &mut problems),
             raft_heartbeat: raft_heartbeat(args.raft_heartbeat.or(file.raft_heartbeat), &mut problems),
@@ -295,7 +295,7 @@ fn is_json(format: Option<String>, problems: &mut Vec<String>) -> bool {
 }
 
 /// Reads the settings for access to registries.
-fn registries(args: &DaemonArgs, file: &args::ConfigFile, problems: &mut Vec<String>) -> RegistryConfig {
+fn registries(args: &DaemonArgs, file: &DaemonArgs, problems: &mut Vec<String>) -> RegistryConfig {
     let defaults = RegistryConfig::default();
     let proxy = |flag: &Option<String>, file: &Option<String>| flag.clone().or_else(|| file.clone());
     let insecure: Vec<_> = args.insecure_registries.iter().chain(&file.insecure_registries).collect();

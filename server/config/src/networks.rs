@@ -7,7 +7,7 @@ use sha2::{Digest as _, Sha256};
 use skep_engine::{AddressPool, BridgeConfig, HOST_BINDING, Ipv6Subnet, MTU};
 use skep_model::{Subnet, SubnetV6};
 
-use super::args::{ConfigFile, DaemonArgs};
+use super::args::DaemonArgs;
 
 /// The default bridge, and defaults for other networks.
 #[derive(Clone, Debug, PartialEq)]
@@ -24,7 +24,7 @@ pub struct NetworkSettings {
 }
 
 impl NetworkSettings {
-    pub(super) fn read(args: &DaemonArgs, file: &ConfigFile, problems: &mut Vec<String>) -> Self {
+    pub(super) fn read(args: &DaemonArgs, file: &DaemonArgs, problems: &mut Vec<String>) -> Self {
         let mut pools = pools(args, file, problems);
         if pools.is_empty() {
             pools = AddressPool::defaults();
@@ -57,8 +57,8 @@ impl NetworkSettings {
     }
 }
 
-fn pools(args: &DaemonArgs, file: &ConfigFile, problems: &mut Vec<String>) -> Vec<AddressPool> {
-    let from_file = file.default_address_pools.iter().map(|pool| format!("base={},size={}", pool.base, pool.size));
+fn pools(args: &DaemonArgs, file: &DaemonArgs, problems: &mut Vec<String>) -> Vec<AddressPool> {
+    let from_file = file.default_address_pools_json.iter().map(|pool| format!("base={},size={}", pool.base, pool.size));
     let mut pools = Vec::new();
     for text in args.default_address_pools.iter().cloned().chain(from_file) {
         let field = |name: &str| text.split(',').find_map(|part| part.strip_prefix(name)?.strip_prefix('='));
@@ -80,10 +80,10 @@ fn pools(args: &DaemonArgs, file: &ConfigFile, problems: &mut Vec<String>) -> Ve
 /// Reads default network options. Flags have the form `DRIVER=NAME=VALUE`.
 fn options(
     args: &DaemonArgs,
-    file: &ConfigFile,
+    file: &DaemonArgs,
     problems: &mut Vec<String>,
 ) -> BTreeMap<String, BTreeMap<String, String>> {
-    let mut options = file.default_network_opts.clone();
+    let mut options = file.default_network_opts_json.clone();
     for text in &args.default_network_opts {
         let parts = text.split_once('=').and_then(|(driver, option)| Some((driver, option.split_once('=')?)));
         match parts {
@@ -98,7 +98,7 @@ fn options(
 
 /// Returns the configuration of the default bridge. Unless `bip` or `fixed-cidr` is set, the bridge
 /// gets the first subnet of the configured address pools.
-fn bridge(args: &DaemonArgs, file: &ConfigFile, pools: &[AddressPool], problems: &mut Vec<String>) -> BridgeConfig {
+fn bridge(args: &DaemonArgs, file: &DaemonArgs, pools: &[AddressPool], problems: &mut Vec<String>) -> BridgeConfig {
     let mut bridge = BridgeConfig {
         icc_disabled: args.icc.or(file.icc) == Some(false),
         // Docker users set `iptables=false` to manage the firewall themselves.
@@ -106,7 +106,7 @@ fn bridge(args: &DaemonArgs, file: &ConfigFile, pools: &[AddressPool], problems:
         is_router: args.ip_forward_no_drop.or(file.ip_forward_no_drop),
         ..BridgeConfig::default()
     };
-    let has_custom_pools = !args.default_address_pools.is_empty() || !file.default_address_pools.is_empty();
+    let has_custom_pools = !args.default_address_pools.is_empty() || !file.default_address_pools_json.is_empty();
     let first = pools.first().filter(|_| has_custom_pools).and_then(|pool| pool.base.parts(pool.prefix_len).next());
     if let Some(subnet) = first {
         bridge.gateway = subnet.nth(1).unwrap_or(bridge.gateway);
@@ -184,7 +184,7 @@ mod tests {
     fn read(change: impl FnOnce(&mut DaemonArgs)) -> (NetworkSettings, String) {
         let (mut args, mut problems) = (DaemonArgs::default(), Vec::new());
         change(&mut args);
-        let settings = NetworkSettings::read(&args, &ConfigFile::default(), &mut problems);
+        let settings = NetworkSettings::read(&args, &DaemonArgs::default(), &mut problems);
         (settings, problems.join("; "))
     }
 

@@ -13,7 +13,7 @@ use skep_model::units::parse_duration;
 use skep_model::with_causes;
 use skep_overlay_net::DATA_PATH_QUEUES_MAX;
 
-use super::args::{ConfigFile, RuntimeJson};
+use super::args::{DaemonArgs, RuntimeJson};
 use super::{ApiTls, BUILT_IN_RUNTIME, CONFIG_FILE, ConfigError, Listener};
 
 /// Combines the runtimes from flags and file. Each program must exist.
@@ -119,15 +119,15 @@ pub(super) fn raft_heartbeat(configured: Option<String>, problems: &mut Vec<Stri
     })
 }
 
-pub(super) fn read_file(path: Option<PathBuf>) -> Result<ConfigFile, ConfigError> {
+pub(super) fn read_file(path: Option<PathBuf>) -> Result<DaemonArgs, ConfigError> {
     let is_explicit = path.is_some();
     let path = path.unwrap_or_else(|| CONFIG_FILE.into());
     let failed = |reason: String| ConfigError::File { path: path.clone(), reason };
     match std::fs::read(&path) {
         // An empty file is valid, although it is not valid JSON.
-        Ok(bytes) if bytes.trim_ascii().is_empty() => Ok(ConfigFile::default()),
+        Ok(bytes) if bytes.trim_ascii().is_empty() => Ok(DaemonArgs::default()),
         Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| failed(error.to_string())),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound && !is_explicit => Ok(ConfigFile::default()),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound && !is_explicit => Ok(DaemonArgs::default()),
         Err(error) => Err(failed(error.to_string())),
     }
 }
