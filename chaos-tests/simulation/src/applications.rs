@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use skep_manager::Manager;
 use skep_manager_core::applications;
+use skep_manager_core::applications::choices::{Dialect, OnConflict, Orphans};
 use skep_manager_core::applications::{Deployment, LocalTag, RolloutOptions, ServiceRequest};
 use skep_manager_core::control::Command;
 use skep_model::application::ReleaseState;
@@ -64,7 +65,7 @@ pub(crate) async fn run_crashing_release(cluster: &Cluster) -> Result<u64, Strin
     execute(Command::Deploy { deployment: deployment(0, ["shop:0"; 2]) }).await?;
     wait_until_ended(cluster).await?;
     // The earlier code only returns if the services that it had are still there.
-    let crashing = Deployment { remove_orphans: false, ..*deployment(1, [CRASHING_IMAGE, "shop:1"]) };
+    let crashing = Deployment { orphans: Orphans::Keep, ..*deployment(1, [CRASHING_IMAGE, "shop:1"]) };
     execute(Command::Deploy { deployment: Box::new(crashing) }).await?;
     let restarts = faults::restart_daemons(cluster, 3 * FAULTS_DURATION).await;
 
@@ -100,10 +101,10 @@ fn deployment(based_on: u64, [api, worker]: [&str; 2]) -> Box<Deployment> {
     Box::new(Deployment {
         application: NAME.into(),
         services,
-        remove_orphans: true,
-        follows_compose: true,
+        orphans: Orphans::Remove,
+        dialect: Dialect::Compose,
         based_on,
-        force: rand::random_ratio(1, 4),
+        on_conflict: if rand::random_ratio(1, 4) { OnConflict::Replace } else { OnConflict::Refuse },
         ..Deployment::default()
     })
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use skep_manager::Manager;
+use skep_manager_core::applications::choices::Destination;
 use skep_manager_core::applications::git::{self, CheckResult, GitCommand, GitReport, Lane};
 use skep_manager_core::applications::previews::{PreviewCommand, PreviewRequest, SettingsChange};
 use skep_manager_core::applications::{self, Deployment, ServiceRequest};
@@ -180,7 +181,7 @@ async fn deploy(manager: &Manager, lane: Lane) -> Option<()> {
         application: application.clone(),
         services: vec![ServiceRequest { spec, ..ServiceRequest::default() }],
         based_on: run.base_release,
-        is_preview: lane == Lane::Previews,
+        destination: if lane == Lane::Previews { Destination::Preview } else { Destination::Application },
         ..Deployment::default()
     });
     deployment.options.origin.commit.clone_from(&run.commit);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use skep_manager::Manager;
 use skep_manager_core::applications::Rehearse;
+use skep_manager_core::applications::choices::OnConflict;
 use skep_manager_core::control::Command;
 use skep_manager_core::managed_volumes::VolumeCommand;
 use skep_model::backup::{Location, S3Location};
@@ -85,7 +86,7 @@ async fn request(manager: &Manager, project: Project, version: u64) {
     let tables = manager.stale_view();
     let mut command = project.deploy(&tables, version);
     let Command::Deploy { deployment } = &mut command else { unreachable!("the command is a deployment") };
-    deployment.force = rand::random_ratio(1, 3);
+    deployment.on_conflict = if rand::random_ratio(1, 3) { OnConflict::Replace } else { OnConflict::Refuse };
     match (rand::random_range(0..6), pending_operation(&tables)) {
         (0, Some(id)) => command = Command::CancelOperation { id },
         (1, _) => deployment.rehearse = Rehearse::Only,

@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use skep_manager::Manager;
 use skep_manager_core::applications::Rehearse;
+use skep_manager_core::applications::choices::OnConflict;
 use skep_manager_core::control::Command;
 use skep_manager_core::managed_volumes::VolumeCommand;
 use skep_model::application::ReleaseState;
@@ -174,7 +175,7 @@ async fn check_schema(cluster: &Cluster, project: Project) -> Result<(), String>
     let mut command = project.deploy(&tables, version);
     if let Command::Deploy { deployment } = &mut command {
         // The migration of a cancelled release may be waiting for the database.
-        deployment.force = true;
+        deployment.on_conflict = OnConflict::Replace;
         // The database may not run, and its volume may have no usable copy until this release starts it.
         deployment.rehearse = Rehearse::No;
         deployment.options.accepted.insert(Risk::new(RiskKind::NoBackup, "", String::new()).id());

@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use serde::Serialize;
 use skep_api_types::application::{Application, Report};
 use skep_api_types::operation::Started;
-use skep_api_types::preview::{DataGrant, Preview, PreviewRequest, Settings, SettingsRequest};
+use skep_api_types::preview::{NamedDataGrant, Preview, PreviewRequest, Settings, SettingsChange};
 use skep_model::SecretBytes;
 use skep_model::backup_test::{TestPhase, TestSpec};
 use skep_model::preview::{SECRETS_DIR, VISITOR, application_name, name_for};
@@ -398,7 +398,7 @@ async fn settings(client: &Client, args: SettingsArgs) -> anyhow::Result<()> {
     let cleaning = TestSpec { command: args.command, service: args.service, timeout: args.timeout.map(nanos) };
     let password = args.password_file.as_deref().map(read_password).transpose()?;
     let before: Settings = client.get(&path(&name, "settings")).await?;
-    let request = SettingsRequest {
+    let request = SettingsChange {
         limits: Some(args.limits.apply(before.limits.clone())?).filter(|limits| *limits != before.limits),
         domain: args.domain,
         limit: args.limit,
@@ -407,11 +407,11 @@ async fn settings(client: &Client, args: SettingsArgs) -> anyhow::Result<()> {
         data: args
             .allow_data_from
             .or_else(|| args.no_data.then(String::new))
-            .map(|source| DataGrant { source, cleaning }),
+            .map(|source| NamedDataGrant { source, cleaning }),
     };
     if !matches!(
         request,
-        SettingsRequest { domain: None, limit: None, lifetime: None, password: None, data: None, limits: None }
+        SettingsChange { domain: None, limit: None, lifetime: None, password: None, data: None, limits: None }
     ) {
         client.update(&path(&name, "settings"), &request).await?;
     }
@@ -428,7 +428,9 @@ async fn settings(client: &Client, args: SettingsArgs) -> anyhow::Result<()> {
     print_line(&format!("Expire:    {} after their last deployment", describe_duration(settings.lifetime.duration())))?;
     print_line(&format!("Password:  {}", if settings.has_password { "yes" } else { "no" }))?;
     limits::print(&settings.limits)?;
-    let Some(DataGrant { source, cleaning }) = settings.data else { return print_line("Data:      only their own") };
+    let Some(NamedDataGrant { source, cleaning }) = settings.data else {
+        return print_line("Data:      only their own");
+    };
     if cleaning.command.is_empty() {
         print_warning(format!(
             "each deployer of a preview can read all data of {source}: add '-- COMMAND' to clean it"

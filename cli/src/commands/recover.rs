@@ -115,26 +115,26 @@ fn print_summary(summary: &ClusterRestoreSummary) -> anyhow::Result<()> {
     let warn = |text: String| print_warning(escape_controls(&text));
     summary.unusable_backups.iter().for_each(|text| warn(format!("skipped the newer backup {text}")));
     summary.missing_images.iter().for_each(|text| warn(format!("cannot restore image {text}")));
-    summary.empty_volumes.iter().for_each(|name| warn(format!("volume {name} has no backup, and starts empty")));
-    for name in &summary.skipped_volumes {
+    summary.gaps.empty_volumes.iter().for_each(|name| warn(format!("volume {name} has no backup, and starts empty")));
+    for name in &summary.gaps.skipped_volumes {
         warn(format!(
             "volume {name} of a global service is not restored: use 'skep restore {name} --from ID --on NODE'"
         ));
     }
-    for (name, constraint) in &summary.unplaced_services {
+    for (name, constraint) in &summary.gaps.unplaced_services {
         warn(format!("service {name} waits for a node that satisfies {constraint}"));
     }
-    for (name, paths) in &summary.bind_mounts {
+    for (name, paths) in &summary.gaps.bind_mounts {
         warn(format!("service {name} mounts paths of the host, which backups do not contain: {}", paths.join(", ")));
     }
-    for name in &summary.stopped_jobs {
+    for name in &summary.gaps.stopped_jobs {
         warn(format!("job {name} is stopped, so that it does not run twice: start it with 'skep start {name}'"));
     }
-    for name in &summary.unfinished_updates {
+    for name in &summary.gaps.unfinished_updates {
         warn(format!("service {name} was being updated: all its tasks start with the new settings"));
     }
-    summary.warnings.iter().cloned().for_each(warn);
-    summary.route_constraint.iter().for_each(|text| warn(format!("routes wait for a node that satisfies {text}")));
+    summary.gaps.warnings.iter().cloned().for_each(warn);
+    summary.gaps.route_constraint.iter().for_each(|text| warn(format!("routes wait for a node that satisfies {text}")));
     Ok(())
 }
 

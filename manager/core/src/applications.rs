@@ -25,6 +25,7 @@
 
 pub mod adoptions;
 pub mod backup_tests;
+pub mod choices;
 pub(crate) mod deployment;
 mod directories;
 mod directory_mounts;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use skep_manager_core::managed_volumes::{disk_warning, skew_warnings};
 use skep_model::application::{ReleaseFailure, ReleaseState};
-use skep_model::backup::{Attempt, Backup};
+use skep_model::backup::{Attempt, Backup, RestoreGaps};
 use skep_model::build_settings::BuildSettings;
 use skep_model::constraint::Constraint;
 use skep_model::container::MountKind;
@@ -115,22 +115,7 @@ pub struct RecoveryReport {
     pub batch: Option<OperationId>,
     /// The backups that these operations restore.
     pub restored_volumes: Vec<Backup>,
-    /// The volumes with a copy that has no backup. Its services start with an empty volume.
-    pub empty_volumes: BTreeSet<String>,
-    /// The volumes of global services that have backups. The user has to choose their nodes.
-    pub skipped_volumes: BTreeSet<String>,
-    /// The services with a constraint that the first node does not satisfy, each with that constraint.
-    pub unplaced_services: BTreeMap<String, String>,
-    /// The paths on the host that each service mounts. Backups do not contain them.
-    pub bind_mounts: BTreeMap<String, Vec<String>>,
-    /// The jobs that were stopped, so that they do not run a second time.
-    pub stopped_jobs: BTreeSet<String>,
-    /// The services whose update had not completed. All of their tasks start with the new spec.
-    pub unfinished_updates: BTreeSet<String>,
-    /// A constraint in the settings for routes that keeps the first node from serving them.
-    pub route_constraint: Option<String>,
-    /// The warnings about the restores of the volumes.
-    pub warnings: Vec<String>,
+    pub gaps: RestoreGaps,
 }
 
 impl Recovery {
@@ -176,7 +161,7 @@ impl Recovery {
                     first.push(Certificate { challenge: None, attempt: None, ..Arc::unwrap_or_clone(found) }.into());
                 }
                 Object::RouteSettings(ref settings) => {
-                    report.route_constraint = unsatisfied(&settings.spec.constraints, node);
+                    report.gaps.route_constraint = unsatisfied(&settings.spec.constraints, node);
                     first.push(object);
                 }
                 other => first.push(other),
@@ -223,8 +208,8 @@ impl Recovery {
             let replica = copy.replica();
             let is_global = matches!(copy.users.iter().map(|user| user.slot).min(), Some(Slot::Node(_)));
             match volume.backup_to_restore(&replica, volumes.iter()) {
-                None => drop(report.empty_volumes.insert(name)),
-                Some(_) if is_global => drop(report.skipped_volumes.insert(name)),
+                None => drop(report.gaps.empty_volumes.insert(name)),
+                Some(_) if is_global => drop(report.gaps.skipped_volumes.insert(name)),
                 Some(backup) => groups.entry((replica, copy.node)).or_default().push(backup),
             }
         }
@@ -234,7 +219,7 @@ impl Recovery {
         for ((replica, _), backups) in groups {
             let is_taken = |backup: &&Backup| report.restored_volumes.iter().any(|other| other.volume == backup.volume);
             if backups.iter().any(is_taken) {
-                report.warnings.extend(backups.iter().map(|backup| {
+                report.gaps.warnings.extend(backups.iter().map(|backup| {
                     format!(
                         "replica {replica} of volume {0} needs another node: join one, and run 'skep restore {0} --from {1}'",
                         backup.volume,
@@ -266,22 +251,22 @@ impl Recovery {
 impl RecoveryReport {
     fn check_restores(&mut self, volumes: &[ManagedVolume], node: &Node) {
         let owner = |backup: &Backup| volumes.iter().find(|volume| volume.name == backup.volume)?.owner;
-        self.warnings.extend(skew_warnings(self.restored_volumes.iter().map(|backup| (owner(backup), backup))));
+        self.gaps.warnings.extend(skew_warnings(self.restored_volumes.iter().map(|backup| (owner(backup), backup))));
         let size = self.restored_volumes.iter().fold(0, |sum, backup| backup.size.0.saturating_add(sum));
-        self.warnings.extend(disk_warning(node, ByteSize(size)));
+        self.gaps.warnings.extend(disk_warning(node, ByteSize(size)));
     }
 
     fn add_service(&mut self, service: &Service, node: &Node) {
         let name = &service.spec.name;
         let task = &service.spec.task_template;
         self.services.push(name.clone());
-        self.unplaced_services.extend(unsatisfied(&task.placement.constraints, node).map(|it| (name.clone(), it)));
+        self.gaps.unplaced_services.extend(unsatisfied(&task.placement.constraints, node).map(|it| (name.clone(), it)));
         for mount in task.container.mounts.iter().filter(|mount| mount.kind == MountKind::Bind) {
-            self.bind_mounts.entry(name.clone()).or_default().push(mount.source.clone());
+            self.gaps.bind_mounts.entry(name.clone()).or_default().push(mount.source.clone());
         }
         let state = service.update_status.as_ref().map(|status| status.state);
         if matches!(state, Some(UpdateState::Updating | UpdateState::Paused)) {
-            self.unfinished_updates.insert(name.clone());
+            self.gaps.unfinished_updates.insert(name.clone());
         }
     }
 }
@@ -296,7 +281,7 @@ fn reset_services(services: &mut [Service], now: Timestamp, report: &mut Recover
         // A job that others wait for prepares something for them, and Compose runs it at each start.
         if spec.mode.is_job() && spec.schedule.is_none() && !service.stopped && !needed.contains(&spec.name) {
             service.stopped = true;
-            report.stopped_jobs.insert(spec.name.clone());
+            report.gaps.stopped_jobs.insert(spec.name.clone());
         }
         // A service that ran without one of its dependencies must not wait for it now.
         service.awaits_dependencies |= !spec.depends_on.is_empty()

@@ -327,20 +327,6 @@ pub struct ClusterRestoreSummary {
     pub unusable_backups: Vec<String>,
     /// The images that could not be restored, each with the reason.
     pub missing_images: Vec<String>,
-    /// The volumes with a copy that has no backup. Their services start with an empty volume.
-    pub empty_volumes: BTreeSet<String>,
-    /// The volumes of global services that have backups. The user has to choose their nodes.
-    pub skipped_volumes: BTreeSet<String>,
-    /// The services with a constraint that this node does not satisfy, each with that constraint.
-    pub unplaced_services: BTreeMap<String, String>,
-    /// The paths on the host that each service mounts. Backups do not contain them.
-    pub bind_mounts: BTreeMap<String, Vec<String>>,
-    /// The jobs that were stopped, so that they do not run a second time.
-    pub stopped_jobs: BTreeSet<String>,
-    /// The services whose update had not completed. All of their tasks start with the new spec.
-    pub unfinished_updates: BTreeSet<String>,
-    /// A constraint in the settings for routes that keeps this node from serving them.
-    pub route_constraint: Option<String>,
-    /// The warnings about the restores of the volumes.
-    pub warnings: Vec<String>,
+    #[serde(flatten)]
+    pub gaps: skep_model::backup::RestoreGaps,
 }

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use skep_model::backup_test::{TestPhase, TestSpec};
 use skep_model::preview::PreviewLimits;
+pub use skep_model::preview::{NamedDataGrant, SettingsChange};
 use skep_model::units::Nanos;
 use skep_model::{SecretBytes, Timestamp};
 
@@ -65,32 +66,6 @@ pub struct Settings {
     pub limit: u32,
     pub lifetime: Nanos,
     pub has_password: bool,
-    pub data: Option<DataGrant>,
+    pub data: Option<NamedDataGrant>,
     pub limits: PreviewLimits,
-}
-
-/// The permission to start previews on the backups of an application.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "PascalCase", default)]
-pub struct DataGrant {
-    /// The name of that application. In a request, an empty name takes the permission back.
-    pub source: String,
-    /// The command that removes personal data.
-    pub cleaning: TestSpec,
-}
-
-/// A change of the [`Settings`]. Missing fields keep their values.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "PascalCase", default)]
-pub struct SettingsRequest {
-    pub domain: Option<String>,
-    pub limit: Option<u32>,
-    pub lifetime: Option<Nanos>,
-    /// An empty password removes it.
-    pub password: Option<SecretBytes>,
-    pub data: Option<DataGrant>,
-    /// Replaces all limits.
-    pub limits: Option<PreviewLimits>,
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use jiff::tz::TimeZone;
+use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
 
 use crate::id::{ClusterId, NodeId, OperationId, ids};
@@ -265,6 +266,29 @@ pub struct Attempt {
     pub at: Timestamp,
     /// The error of the last attempt that has ended. `None` if it succeeded.
     pub error: Option<String>,
+}
+
+/// What a cluster that was created from a backup lacks, or does differently.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RestoreGaps {
+    /// The volumes with a copy that has no backup. Their services start with an empty volume.
+    pub empty_volumes: BTreeSet<String>,
+    /// The volumes of global services that have backups. The user has to choose their nodes.
+    pub skipped_volumes: BTreeSet<String>,
+    /// The services with a constraint that this node does not satisfy, each with that constraint.
+    pub unplaced_services: BTreeMap<String, String>,
+    /// The paths on the host that each service mounts. Backups do not contain them.
+    pub bind_mounts: BTreeMap<String, Vec<String>>,
+    /// The jobs that were stopped, so that they do not run a second time.
+    pub stopped_jobs: BTreeSet<String>,
+    /// The services whose update had not completed. All of their tasks start with the new spec.
+    pub unfinished_updates: BTreeSet<String>,
+    /// A constraint in the settings for routes that keeps this node from serving them.
+    pub route_constraint: Option<String>,
+    /// The warnings about the restores of the volumes.
+    pub warnings: Vec<String>,
 }
 
 #[cfg(test)]

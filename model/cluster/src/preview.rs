@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use crate::backup_test::TestSpec;
+use crate::encoding::{Decode, Encode};
 use crate::route::AddressRange;
 use crate::units::{ByteSize, Nanos};
 use crate::{ApplicationId, Extensible, SecretBytes, Timestamp};
@@ -75,6 +76,32 @@ pub struct DataGrant {
     pub source: ApplicationId,
     /// The command that removes personal data. It runs in an isolated copy of `source`.
     pub cleaning: TestSpec,
+}
+
+/// The permission to start previews on the backups of an application.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "DataGrant"))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NamedDataGrant {
+    /// The name of that application. In a request, an empty name takes the permission back.
+    pub source: String,
+    /// The command that removes personal data.
+    pub cleaning: TestSpec,
+}
+
+/// A change of the [`Settings`]. Missing fields keep their values.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "SettingsRequest"))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct SettingsChange {
+    pub domain: Option<String>,
+    pub limit: Option<u32>,
+    pub lifetime: Option<Nanos>,
+    /// An empty password removes it.
+    pub password: Option<SecretBytes>,
+    pub data: Option<NamedDataGrant>,
+    /// Replaces all limits.
+    pub limits: Option<PreviewLimits>,
 }
 
 /// The state of an application that is a preview of another one.

@@ -7,6 +7,7 @@ use skep_docker_api::networks;
 use skep_http::json::{JsonBody, parse};
 use skep_http::{ApiError, Caller, State};
 use skep_manager_core::applications::adoptions::{self, AdoptionRequest};
+use skep_manager_core::applications::choices::{Dialect, Questions};
 use skep_manager_core::applications::services_of;
 use skep_manager_core::control::Command;
 use skep_model::Adoption;
@@ -55,9 +56,11 @@ async fn read_application(
             .await?;
     sign(&mut deployment.options.origin, caller);
     // The leader deploys later, without a client that could answer questions or upload files.
-    deployment.answers_questions = false;
+    deployment.questions = Questions::Warn;
     // The volumes of Docker's swarm keep their meaning.
-    deployment.follows_compose &= request.docker.services.is_empty();
+    if !request.docker.services.is_empty() {
+        deployment.dialect = Dialect::Swarm;
+    }
     deployment.project.directories.iter_mut().for_each(|directory| directory.has_files = false);
 
     let networks = request.networks.into_iter().map(|network| networks::create::overlay_spec(state, network));

@@ -23,6 +23,9 @@ use skep_http::{ApiError, Caller, State};
 use skep_image_spec::name::with_default_tag;
 use skep_images::credentials::Credentials;
 use skep_manager_core::access::Rights;
+use skep_manager_core::applications::choices::{
+    Destination, Dialect, MissingCredentials, OnConflict, Orphans, Questions, TrustChange,
+};
 use skep_manager_core::applications::{
     self, Deployment, DryRun, LocalTag, Readiness, Rehearse, RolloutOptions, ServiceRequest, WantedImage,
 };
@@ -264,6 +267,7 @@ async fn read_service(
 
 /// Converts a request, and adds what only this host knows: its images, volumes and files. Also checks it against
 /// the host's networks, and the ports of its programs.
+#[expect(clippy::too_many_lines, reason = "two flat lists of fields")]
 pub(crate) async fn read_deployment(
     state: &State,
     caller: &Caller,
@@ -279,6 +283,36 @@ pub(crate) async fn read_deployment(
         Purpose::Adopt(ports) => (Admission::Pull, ports),
     };
     skep_http::sealing::open(tables, &name, &mut request)?;
+    // The pattern names each field, so that a new one cannot be forgotten here.
+    let api::DeployRequest {
+        services: wanted_services,
+        unselected,
+        remove_orphans,
+        networks: wanted_networks,
+        volumes,
+        secrets,
+        configs,
+        mut external_volumes,
+        has_host_files,
+        mut project,
+        answers_questions,
+        answers,
+        follows_compose,
+        per_replica,
+        force_recreate,
+        ignores_docker_volumes: _,
+        keep_registry_auth,
+        trust,
+        based_on,
+        force,
+        is_preview,
+        generated_secrets,
+        values,
+        warnings,
+        options: rollout,
+        rehearses,
+        patches,
+    } = request;
     let running = tables.applications.by_name(&name).into_iter().flat_map(|it| applications::services_of(tables, it));
     let endpoint_spec = Some(EndpointSpec { ports: adopted_ports, ..EndpointSpec::default() });
     let adopted = ServiceSpec { endpoint_spec, ..ServiceSpec::default() };
@@ -288,17 +322,67 @@ pub(crate) async fn read_deployment(
     let released: Vec<&ServiceSpec> = released.map(|service| &service.spec).collect();
     let mut services = Vec::new();
     let mut images = Vec::new();
-    for service in request.services {
+    for service in wanted_services {
         let (service, entries) = read_service(state, &scope, &name, service, &released, admission).await?;
         images.extend(entries);
-        let is_closed = request.follows_compose && api::has_only_internal_networks(&service.spec, &request.networks);
-        if !request.is_preview && !is_closed {
+        let is_closed = follows_compose && api::has_only_internal_networks(&service.spec, &wanted_networks);
+        if !is_preview && !is_closed {
             services::check_ports(state, &service.spec, &running)?;
         }
         services.push(service);
     }
+    let networks = read_networks(state, tables, wanted_networks)?;
+
+    // This node may not have reported a new volume yet.
+    external_volumes.retain(|name| state.engine.volumes().get(name).is_err());
+    let own_node = state.swarm.manager().await?.node();
+    let host_node = (has_host_files && caller.role() == Role::Admin).then_some(own_node);
+    if let Some(node) = host_node {
+        directories::locate(&mut project, node);
+        directories::find_lost_places(tables, &name, &mut project, node);
+    }
+
+    // A client that does not know these settings must not switch them off.
+    let kept = tables.applications.by_name(&name).filter(|_| rehearses.is_none());
+    Ok(Deployment {
+        application: name,
+        services,
+        unselected,
+        orphans: if remove_orphans { Orphans::Remove } else { Orphans::Keep },
+        networks,
+        volumes: volumes.into_iter().map(volumes::cluster::spec).collect(),
+        secrets: secrets.into_iter().map(secret_spec).collect(),
+        configs: configs.into_iter().map(config_spec).collect(),
+        external_volumes,
+        host_node,
+        project,
+        questions: if answers_questions { Questions::Ask } else { Questions::Warn },
+        answers,
+        missing_credentials: if keep_registry_auth { MissingCredentials::Keep } else { MissingCredentials::Remove },
+        based_on,
+        on_conflict: if force { OnConflict::Replace } else { OnConflict::Refuse },
+        trust: if trust { TrustChange::Grant } else { TrustChange::Keep },
+        options: RolloutOptions { warnings, ..options(rollout) },
+        destination: if is_preview { Destination::Preview } else { Destination::Application },
+        generated_secrets,
+        dialect: if follows_compose { Dialect::Compose } else { Dialect::Swarm },
+        per_replica,
+        force_recreate,
+        values,
+        images,
+        rehearse: Rehearse::No,
+        patches: patches.or_else(|| kept?.patches.clone()),
+        requires_rehearsal: rehearses == Some(true) || kept.is_some_and(|kept| kept.requires_rehearsal),
+    })
+}
+
+fn read_networks(
+    state: &State,
+    tables: &Tables,
+    wanted: Vec<skep_api_types::network::NetworkCreate>,
+) -> Result<Vec<skep_model::NetworkSpec>, ApiError> {
     let mut networks = Vec::new();
-    for network in request.networks {
+    for network in wanted {
         if state.engine.networks().list().iter().any(|local| local.name == network.name)
             && tables.networks.by_name(&network.name).is_none()
         {
@@ -306,50 +390,7 @@ pub(crate) async fn read_deployment(
         }
         networks.push(networks::create::overlay_spec(state, network)?);
     }
-
-    // This node may not have reported a new volume yet.
-    let mut external_volumes = request.external_volumes;
-    external_volumes.retain(|name| state.engine.volumes().get(name).is_err());
-    let own_node = state.swarm.manager().await?.node();
-    let host_node = (request.has_host_files && caller.role() == Role::Admin).then_some(own_node);
-    let mut project = request.project;
-    if let Some(node) = host_node {
-        directories::locate(&mut project, node);
-        directories::find_lost_places(tables, &name, &mut project, node);
-    }
-
-    // A client that does not know these settings must not switch them off.
-    let kept = tables.applications.by_name(&name).filter(|_| request.rehearses.is_none());
-    Ok(Deployment {
-        application: name,
-        services,
-        unselected: request.unselected,
-        remove_orphans: request.remove_orphans,
-        networks,
-        volumes: request.volumes.into_iter().map(volumes::cluster::spec).collect(),
-        secrets: request.secrets.into_iter().map(secret_spec).collect(),
-        configs: request.configs.into_iter().map(config_spec).collect(),
-        external_volumes,
-        host_node,
-        project,
-        answers_questions: request.answers_questions,
-        answers: request.answers,
-        keep_registry_auth: request.keep_registry_auth,
-        based_on: request.based_on,
-        force: request.force,
-        trust: request.trust,
-        options: RolloutOptions { warnings: request.warnings, ..options(request.options) },
-        is_preview: request.is_preview,
-        generated_secrets: request.generated_secrets,
-        follows_compose: request.follows_compose,
-        per_replica: request.per_replica,
-        force_recreate: request.force_recreate,
-        values: request.values,
-        images,
-        rehearse: Rehearse::No,
-        patches: request.patches.or_else(|| kept?.patches.clone()),
-        requires_rehearsal: request.rehearses == Some(true) || kept.is_some_and(|kept| kept.requires_rehearsal),
-    })
+    Ok(networks)
 }
 
 pub(crate) fn secret_spec(PayloadSpec { name, labels, data, templating }: PayloadSpec) -> SecretSpec {
@@ -439,8 +480,12 @@ pub(super) async fn plan(
         .applications
         .by_name(&deployment.application)
         .map(|found| skep_model::operation::Resource::Application(found.id));
-    deployment.force =
-        resource.is_some_and(|resource| skep_manager_core::operations::holder_of(&tables, resource).is_some());
+    deployment.on_conflict =
+        if resource.is_some_and(|resource| skep_manager_core::operations::holder_of(&tables, resource).is_some()) {
+            OnConflict::Replace
+        } else {
+            OnConflict::Refuse
+        };
     let (dry_run, mut changes) = dry_run(&tables, &caller, manager.node(), &deployment, query.values())?;
     docker_conflicts::check(&state, &tables, &deployment, &dry_run, ignores_volumes).await?;
     changes.notes.extend(deployment.services.iter().filter_map(|service| services::platforms::note(&tables, service)));
@@ -508,7 +553,7 @@ async fn submit(
     let ignores_volumes = request.ignores_docker_volumes;
     let mut deployment =
         Box::new(read_deployment(&state, &caller, &tables, name.clone(), request, Purpose::Deploy).await?);
-    let can_rehearse = deployment.follows_compose && !deployment.is_preview;
+    let can_rehearse = deployment.dialect == Dialect::Compose && deployment.destination == Destination::Application;
     if rehearse != Rehearse::No && !can_rehearse {
         return Err(ApiError::bad_request("only a deployment of 'skep up' can be rehearsed, and no preview or stack"));
     }

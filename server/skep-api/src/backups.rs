@@ -251,13 +251,6 @@ pub(super) async fn restore_cluster(
         restored_volumes: report.restored_volumes.iter().map(Into::into).collect(),
         unusable_backups,
         missing_images,
-        empty_volumes: report.empty_volumes,
-        skipped_volumes: report.skipped_volumes,
-        unplaced_services: report.unplaced_services,
-        bind_mounts: report.bind_mounts,
-        stopped_jobs: report.stopped_jobs,
-        unfinished_updates: report.unfinished_updates,
-        route_constraint: report.route_constraint,
-        warnings: report.warnings,
+        gaps: report.gaps,
     }))
 }

@@ -99,7 +99,7 @@ pub(crate) async fn settings(
         if caller.role() != Role::Admin && !cleaning.command.is_empty() {
             cleaning.command = vec!["(hidden)".to_owned()];
         }
-        Some(api::DataGrant { source: tables.applications.get(grant.source)?.name.clone(), cleaning })
+        Some(api::NamedDataGrant { source: tables.applications.get(grant.source)?.name.clone(), cleaning })
     });
     Ok(Json(api::Settings {
         domain: settings.domain.clone(),
@@ -117,14 +117,8 @@ pub(crate) async fn configure(
     Path(name): Path<String>,
     body: JsonBody,
 ) -> Result<(), ApiError> {
-    let api::SettingsRequest { domain, limit, lifetime, password, data, limits } = parse(&body)?;
-    let change = SettingsChange {
-        domain: domain.map(|domain| domain.trim_start_matches("*.").trim_end_matches('.').to_ascii_lowercase()),
-        limit,
-        lifetime,
-        password,
-        limits,
-        data: data.map(|grant| (grant.source, grant.cleaning)),
-    };
+    let mut change: SettingsChange = parse(&body)?;
+    change.domain =
+        change.domain.map(|domain| domain.trim_start_matches("*.").trim_end_matches('.').to_ascii_lowercase());
     execute(&state, &caller, &name, PreviewCommand::Configure(change)).await
 }

@@ -301,7 +301,7 @@ routes! {
     /// Returns the rules for the previews of an application.
     get "/previews/{name}/settings" (VIEWER) => previews::settings [returns: api::preview::Settings];
     /// Changes the rules for the previews of an application.
-    post "/previews/{name}/settings" (ADMIN) => previews::configure [body: api::preview::SettingsRequest];
+    post "/previews/{name}/settings" (ADMIN) => previews::configure [body: api::preview::SettingsChange];
     /// Creates a preview of an application, or extends its life. Its own application then takes a deployment.
     post "/previews/{name}/up" (DEPLOYER.when(Condition::Command)) => previews::up
         [body: api::preview::PreviewRequest, returns: api::preview::Preview];

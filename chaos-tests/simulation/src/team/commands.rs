@@ -5,6 +5,7 @@ use std::sync::Arc;
 use rand::seq::IteratorRandom as _;
 use skep_manager_core::applications::adoptions::AdoptionRequest;
 use skep_manager_core::applications::backup_tests::TestCommand;
+use skep_manager_core::applications::choices::Dialect;
 use skep_manager_core::applications::{self, Deployment, Rehearse, RolloutOptions, ServiceRequest};
 use skep_manager_core::control::{Command, ServiceChange};
 use skep_manager_core::managed_volumes::{RestoreScope, VolumeCommand};
@@ -115,7 +116,7 @@ fn deployment(tables: &Tables, name: &str, specs: Vec<ServiceSpec>) -> Deploymen
     Deployment {
         application: name.into(),
         services: specs.into_iter().map(request).collect(),
-        follows_compose: true,
+        dialect: Dialect::Compose,
         based_on: last_release(tables, name),
         options: options(),
         ..Deployment::default()

@@ -20,6 +20,7 @@ use super::services::{self, Direction};
 use super::{directories, internal_networks, monitoring, predecessors, sharing, versions};
 use crate::access::ownership::{deployers, ensure_application};
 use crate::access::{self, Rights, owned_images};
+use crate::applications::choices::{Destination, Dialect, OnConflict, Orphans, Questions, TrustChange};
 use crate::managed_volumes::rename;
 use crate::outcome::{ControlError, ControlErrorKind};
 use crate::plan::draft::Draft;
@@ -58,9 +59,9 @@ pub(crate) fn deploy(
 ) -> Result<(), ControlError> {
     let tables = draft.base();
     let name = &deployment.application;
-    let application = match deployment.is_preview {
-        true => crate::applications::preview_deployment::find(tables, name)?,
-        false => ensure_application(draft, name)?,
+    let application = match deployment.destination {
+        Destination::Preview => crate::applications::preview_deployment::find(tables, name)?,
+        Destination::Application => ensure_application(draft, name)?,
     };
     rights.require(tables, application.owner(), &format!("application {name}"))?;
     let adapted = crate::applications::preview_deployment::adapt(tables, &application, deployment, notes)?;
@@ -89,7 +90,7 @@ struct Phases<'a, 'd> {
 impl Phases<'_, '_> {
     fn prepare_application(&mut self) -> Result<(), ControlError> {
         let Self { ref mut draft, application, deployment, ref mut notes, .. } = *self;
-        if deployment.trust && application.trust != Trust::Trusted {
+        if deployment.trust == TrustChange::Grant && application.trust != Trust::Trusted {
             draft.put(Application { trust: Trust::Trusted, ..application.clone() })?;
         }
         if let Some(removal) = application.removal.as_ref().filter(|removal| !removal.volumes.is_empty()) {
@@ -136,8 +137,8 @@ impl Phases<'_, '_> {
             notes.files.push(format!("Network {} {change}, so its services get new tasks.", network.spec.name));
         }
 
-        let ends_confinement =
-            deployment.trust || (application.trust == Trust::Trusted && deployers(tables, owner).next().is_some());
+        let ends_confinement = deployment.trust == TrustChange::Grant
+            || (application.trust == Trust::Trusted && deployers(tables, owner).next().is_some());
         for name in spec.services.iter().map(|service| &service.spec.name) {
             let found = draft.tables().services.by_name(name).filter(|service| !service.spec.mode.is_job());
             let Some(service) = found.cloned() else { continue };
@@ -165,7 +166,7 @@ impl Phases<'_, '_> {
         sharing::settle(draft, application, deployment, spec, rights.author(), notes)?;
         notes.warnings.extend(sharing::simultaneous_restarts(tables, draft.tables(), spec));
 
-        if deployment.follows_compose {
+        if deployment.dialect == Dialect::Compose {
             host_names::keep(draft, application.id)?;
             host_names::follow_data(draft, application.id, &kept.renamed)?;
         }
@@ -218,8 +219,9 @@ fn repeated_held_release(
     next: &ApplicationSpec,
 ) -> Option<u64> {
     let pending = application.pending.as_ref().filter(|it| matches!(it.change, PendingChange::Deployment(_)))?;
-    let asks_for_more =
-        deployment.force || !deployment.force_recreate.is_empty() || deployment.rehearse == Rehearse::Only;
+    let asks_for_more = deployment.on_conflict == OnConflict::Replace
+        || !deployment.force_recreate.is_empty()
+        || deployment.rehearse == Rehearse::Only;
     // `--rehearse` must not seem to succeed through a release that has no rehearsal.
     let is_rehearsed = application.rehearsal.as_ref().is_some_and(|rehearsal| rehearsal.operation == pending.id);
     let is_same = pending.fingerprint == versions::fingerprint(draft.tables(), next);
@@ -267,7 +269,7 @@ pub(super) fn find_risks(
         found.push(Risk::new(RiskKind::NoRehearsal, "", "The release is not rehearsed.".to_owned()));
     }
     risks::accept(&mut found, &deployment.options.accepted);
-    if !deployment.follows_compose || !deployment.answers_questions {
+    if deployment.dialect == Dialect::Swarm || deployment.questions == Questions::Warn {
         found.iter_mut().filter(|risk| risk.state == RiskState::Open).for_each(|risk| risk.state = RiskState::Reported);
     }
     found
@@ -292,13 +294,13 @@ fn remember_project(
     changed.repositories.extend(project.repository.iter().cloned());
     let digests = project.directories.iter().filter_map(|found| Some((found.path.clone(), found.digest.clone()?)));
     changed.directory_digests.extend(digests);
-    if let Some(policy) = deployment.patches.as_ref().filter(|_| !deployment.is_preview) {
+    if let Some(policy) = deployment.patches.as_ref().filter(|_| deployment.destination == Destination::Application) {
         let version = draft.base().require_version(ClusterVersion::REHEARSALS, "x-patches");
         version.map_err(|error| ControlError::invalid(error.to_string()))?;
         policy.schedule().next_after(draft.now())?;
     }
-    changed.patches = deployment.patches.clone().filter(|_| !deployment.is_preview);
-    changed.requires_rehearsal = deployment.requires_rehearsal && !deployment.is_preview;
+    changed.patches = deployment.patches.clone().filter(|_| deployment.destination == Destination::Application);
+    changed.requires_rehearsal = deployment.requires_rehearsal && deployment.destination == Destination::Application;
     if changed == **before { Ok(()) } else { draft.put(changed) }
 }
 
@@ -322,7 +324,7 @@ fn release_changes(
     let state = current.map(|current| &current.state);
     if is_released
         && state == Some(&ReleaseState::Deploying)
-        && !deployment.force
+        && deployment.on_conflict == OnConflict::Refuse
         && deployment.force_recreate.is_empty()
     {
         // The user only wants to watch. The services may differ, because the rollout has deferred some changes.
@@ -350,14 +352,14 @@ fn release_changes(
         watched.retain(|name| changed.contains(name) || !has_older_fault(tables, current, name, draft.now()));
     }
 
-    if !deployment.force {
+    if deployment.on_conflict == OnConflict::Refuse {
         operations::require_claims(tables, &operations::deployment_of(application)).map_err(|error| {
             let is_deploying = application.rollout.is_some() || application.pending.is_some();
             let hint = if is_deploying { ". To deploy anyway, add --replace" } else { "" };
             ControlError::new(error.reason, format!("{error}{hint}"))
         })?;
         check_no_newer_release(tables, application, deployment.based_on)?;
-        if deployment.follows_compose {
+        if deployment.dialect == Dialect::Compose {
             check_no_interrupted_job(draft, application)?;
         }
     }
@@ -403,7 +405,7 @@ fn orphans_to_remove(
 ) -> Vec<String> {
     let names = services_of(tables, application).map(|service| service.spec.name.clone());
     let orphans = names.filter(|name| !deployment.contains(name));
-    if deployment.remove_orphans {
+    if deployment.orphans == Orphans::Remove {
         return orphans.collect();
     }
     for name in orphans {

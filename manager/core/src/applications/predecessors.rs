@@ -17,6 +17,7 @@ use skep_tables::{Key, Tables};
 
 use super::directories::volume_at;
 use super::request::{Deployment, Notes};
+use crate::applications::choices::{Orphans, Questions};
 use crate::managed_volumes::directories::describe_place;
 use crate::managed_volumes::{Catalog, bind_mounts, rename};
 use crate::outcome::{ControlError, ControlErrorKind};
@@ -76,7 +77,7 @@ pub(super) fn resolve(
     let tables = draft.base();
     let search = Search { tables, application, deployment, spec };
     for message in search.returns_to_old_volumes() {
-        if deployment.answers_questions {
+        if deployment.questions == Questions::Ask {
             let advice = "Correct the Compose files, or run 'skep up --new-volumes' once to go back";
             return Err(ControlError::new(ControlErrorKind::Conflict, format!("{message}. {advice}")));
         }
@@ -113,7 +114,7 @@ pub(super) fn resolve(
                     )
                 })?
             }
-            None if deployment.answers_questions && first.evidence > Evidence::SimilarApplication => {
+            None if deployment.questions == Questions::Ask && first.evidence > Evidence::SimilarApplication => {
                 let predecessors = found.iter().map(|candidate| candidate.shown.clone()).collect();
                 notes.questions.push(VolumeQuestion { volume: name, predecessors });
                 continue;
@@ -345,7 +346,7 @@ impl<'a> Search<'a> {
         let mut users = self.tables.services.find(Key::Mounts(old.to_owned()));
         let orphan = users
             .find(|service| service.owner == self.application.owner() && !self.deployment.contains(&service.spec.name));
-        match orphan.filter(|_| !self.deployment.remove_orphans) {
+        match orphan.filter(|_| self.deployment.orphans == Orphans::Keep) {
             Some(orphan) => Err(ControlError::new(
                 ControlErrorKind::Conflict,
                 format!(

@@ -12,6 +12,7 @@ use skep_tables::Tables;
 use super::directories::volume_at;
 use super::request::{Deployment, Notes};
 use crate::access::preview_limits;
+use crate::applications::choices::{Orphans, Questions, TrustChange};
 use crate::outcome::{ControlError, ControlErrorKind};
 
 /// If a node runs out of memory, the kernel kills the tasks of previews before those of other applications.
@@ -44,11 +45,11 @@ pub(super) fn adapt(
     notes: &mut Notes,
 ) -> Result<Option<Deployment>, ControlError> {
     let Some(preview) = application.preview() else { return Ok(None) };
-    if deployment.trust {
+    if deployment.trust == TrustChange::Grant {
         return Err(ControlError::invalid("a preview cannot be trusted"));
     }
     let mut adapted =
-        Deployment { remove_orphans: true, host_node: None, answers_questions: false, ..deployment.clone() };
+        Deployment { orphans: Orphans::Remove, host_node: None, questions: Questions::Warn, ..deployment.clone() };
 
     // Its volumes are deleted with it, so none may be a directory of the user, or a copy of live data.
     for directory in &mut adapted.project.directories {

@@ -14,7 +14,8 @@ use skep_model::backup_test::TestSpec;
 use skep_model::name::check_object_name;
 use skep_model::operation::OperationResult;
 use skep_model::owner::Grants;
-use skep_model::preview::{self, DataGrant, Preview, PreviewData, PreviewLimits, PreviewSettings};
+pub use skep_model::preview::SettingsChange;
+use skep_model::preview::{self, DataGrant, NamedDataGrant, Preview, PreviewData, PreviewLimits, PreviewSettings};
 use skep_model::route::check_host;
 use skep_model::units::{Nanos, describe_duration};
 use skep_model::{Application, ApplicationId, Extensible, SecretBytes, Timestamp, with_causes};
@@ -56,19 +57,6 @@ pub struct PreviewRequest {
     pub data_from: Option<String>,
     /// Random bytes for a new preview.
     pub seed: SecretBytes,
-}
-
-/// A change of [`PreviewSettings`]. `None` keeps a value.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
-pub struct SettingsChange {
-    pub domain: Option<String>,
-    pub limit: Option<u32>,
-    pub lifetime: Option<Nanos>,
-    pub password: Option<SecretBytes>,
-    /// The name of the application whose backups previews may get, and the command that cleans them. An empty name
-    /// takes the permission back.
-    pub data: Option<(String, TestSpec)>,
-    pub limits: Option<PreviewLimits>,
 }
 
 /// Makes the changes of a command for the application `name`. `id` becomes the ID of a new preview.
@@ -279,8 +267,8 @@ fn changed_settings(
     });
     let data = match change.data {
         None => before.data,
-        Some((source, _)) if source.is_empty() => None,
-        Some((source, cleaning)) => {
+        Some(grant) if grant.source.is_empty() => None,
+        Some(NamedDataGrant { source, cleaning }) => {
             let source = find_original(tables, &source)?;
             let refuse = |error| ControlError::invalid(format!("cannot use the data of {}: {error}", source.name));
             backup_tests::check_spec(tables, source, &cleaning).map_err(refuse)?;

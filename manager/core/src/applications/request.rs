@@ -20,11 +20,17 @@ use skep_tables::Tables;
 use super::directory_mounts::DirectoryVolumes;
 use super::{host_files, internal_networks};
 use crate::access::{Rights, owned_images};
+use crate::applications::choices::{
+    Destination, Dialect, MissingCredentials, OnConflict, Orphans, Questions, TrustChange,
+};
 use crate::outcome::ControlError;
 use crate::queries::releases::{release, releases, services_of};
 use crate::services::network::PREDEFINED;
 
-/// A request to deploy an application.
+/// A request to deploy an application, after the manager that received it has checked and completed it.
+///
+/// The API has a type of its own. That one has Docker's types, and lacks what no client may choose, such as `host_node`.
+/// This one is stored, so the order of its fields is fixed.
 #[derive(Clone, Debug, Default, PartialEq, Extensible)]
 pub struct Deployment {
     pub application: String,
@@ -32,8 +38,7 @@ pub struct Deployment {
     pub services: Vec<ServiceRequest>,
     /// The names of the services that stay as they are, because the user has not selected them.
     pub unselected: BTreeSet<String>,
-    /// Whether to remove the application's other services. Otherwise they stay, too.
-    pub remove_orphans: bool,
+    pub orphans: Orphans,
     /// The objects that belong to the application. Any other object must exist.
     pub networks: Vec<NetworkSpec>,
     pub volumes: Vec<CsiVolumeSpec>,
@@ -44,26 +49,20 @@ pub struct Deployment {
     /// The node on which an admin has read the Compose files, if any.
     pub host_node: Option<NodeId>,
     pub project: Project,
-    /// Whether the client can answer [`Notes::questions`] and [`Notes::risks`]. Otherwise they are warnings.
-    pub answers_questions: bool,
+    pub questions: Questions,
     /// The source of the predecessor that each new volume continues with, or `None` if it starts without one.
     pub answers: BTreeMap<String, Option<String>>,
-    /// Whether services without registry credentials keep those that they have.
-    pub keep_registry_auth: bool,
+    pub missing_credentials: MissingCredentials,
     /// The number of the newest release when the client began, or 0. If there is a newer one, the
     /// deployment is refused.
     pub based_on: u64,
-    /// Whether to replace a release that is still being deployed.
-    pub force: bool,
-    /// Whether to make the application trusted.
-    pub trust: bool,
+    pub on_conflict: OnConflict,
+    pub trust: TrustChange,
     pub options: RolloutOptions,
-    /// Whether the client has read the files for a preview. Only then can it deploy to one.
-    pub is_preview: bool,
+    pub destination: Destination,
     /// The names of the `secrets` of a preview whose values the leader generates.
     pub generated_secrets: BTreeSet<String>,
-    /// Whether the files mean what they mean to Compose: replicas share their volumes, and keep their host names.
-    pub follows_compose: bool,
+    pub dialect: Dialect,
     /// The value of `x-per-replica`, by the name of each volume that has this key.
     pub per_replica: BTreeMap<String, bool>,
     /// The names of the services that get new tasks even if nothing has changed.
@@ -241,7 +240,7 @@ pub(super) fn complete(
             check_platform(tables, &spec)?;
         }
         check_external_networks(tables, deployment, &spec)?;
-        if deployment.follows_compose {
+        if deployment.dialect == Dialect::Compose {
             let owner = application.owner();
             internal_networks::close(tables, owner, &deployment.networks, &mut spec, &mut notes.warnings)?;
         }
@@ -269,9 +268,9 @@ pub(super) fn complete(
             choose_update_order(&mut spec);
         }
         if let Some(before) = before.filter(|before| loses_registry_auth(before, &spec)) {
-            match deployment.keep_registry_auth {
-                true => spec.keep_registry_auth(before),
-                false => {
+            match deployment.missing_credentials {
+                MissingCredentials::Keep => spec.keep_registry_auth(before),
+                MissingCredentials::Remove => {
                     notes.warnings.push(format!("service {} loses the registry credentials that it had", spec.name))
                 }
             }
@@ -287,7 +286,7 @@ pub(super) fn complete(
         networks: deployment.networks.clone(),
         volumes: deployment.volumes.clone(),
         values: deployment.values.clone(),
-        follows_compose: deployment.follows_compose,
+        follows_compose: deployment.dialect == Dialect::Compose,
         decided_volumes: deployment.per_replica.keys().cloned().collect(),
     })
 }

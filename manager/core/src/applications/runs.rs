@@ -21,6 +21,7 @@ use super::request::{self, Deployment, Notes};
 use super::{directories, predecessors, services, sharing, versions};
 use crate::access::ownership::ensure_application;
 use crate::access::{self, Rights, owned_images};
+use crate::applications::choices::{Dialect, Questions};
 use crate::managed_volumes::stored;
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
 use crate::plan::draft::Draft;
@@ -153,7 +154,7 @@ fn check_application(tables: &Tables, application: &Application) -> Result<(), C
 
 /// Returns a deployment without what a one-off container does not use: ports, routes, and other networks.
 fn for_one_run(tables: &Tables, deployment: &Deployment) -> Result<Deployment, ControlError> {
-    let mut deployment = Deployment { follows_compose: true, answers_questions: true, ..deployment.clone() };
+    let mut deployment = Deployment { dialect: Dialect::Compose, questions: Questions::Ask, ..deployment.clone() };
     let [service] = &mut deployment.services[..] else {
         return Err(ControlError::invalid("a run needs exactly one service"));
     };

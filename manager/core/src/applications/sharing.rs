@@ -12,6 +12,7 @@ use skep_model::{Application, ManagedVolume, Service, ServiceMode, ServiceSpec};
 use skep_tables::{Key, Tables};
 
 use super::request::{Deployment, Notes};
+use crate::applications::choices::Dialect;
 use crate::managed_volumes::directories::describe_place;
 use crate::managed_volumes::mounts::names_in_spec;
 use crate::managed_volumes::neighbours::Neighbours;
@@ -98,7 +99,7 @@ pub(super) fn settle(
                 check_services(tables, name, &Neighbours::of(&catalog, application.owner(), name))?;
             }
         }
-        if deployment.follows_compose {
+        if deployment.dialect == Dialect::Compose {
             notes.files.extend(describe(draft.base(), volume, sharing, &users));
         }
         if sharing != volume.sharing {
@@ -119,7 +120,7 @@ fn wanted_sharing(deployment: &Deployment, volume: &ManagedVolume, users: &[&Arc
         Some(true) if specs().any(keeps_plain_name) => VolumeSharing::PerNode,
         // With a number in its name, the volume is shared by the replicas that have this number.
         Some(_) => VolumeSharing::Shared,
-        None if deployment.follows_compose || volume.is_shared() => VolumeSharing::Shared,
+        None if deployment.dialect == Dialect::Compose || volume.is_shared() => VolumeSharing::Shared,
         None => VolumeSharing::PerNode,
     }
 }

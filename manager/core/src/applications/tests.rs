@@ -37,6 +37,7 @@ use skep_model::{
 use skep_tables::{Action, Key};
 
 use super::*;
+use crate::applications::choices::{Dialect, OnConflict, Orphans, Questions};
 use crate::control::{Command, RequestId, change};
 use crate::nodes::quorum::Quorum;
 use crate::outcome::{ControlError, Outcome};
@@ -219,7 +220,7 @@ fn assert_has(world: &World, name: &str, settings: &str) {
 fn compose(world: &World, services: Vec<ServiceSpec>) -> Deployment {
     let mut plain = deployment(world, services);
     plain.services.iter_mut().for_each(|service| service.automatic_order = true);
-    Deployment { follows_compose: true, answers_questions: true, remove_orphans: true, ..plain }
+    Deployment { dialect: Dialect::Compose, questions: Questions::Ask, orphans: Orphans::Remove, ..plain }
 }
 
 fn accepting(world: &World, mut deployment: Deployment) -> Deployment {
@@ -262,7 +263,7 @@ fn renamed_service_does_not_write_to_the_volume_of_its_orphan() {
     up(&mut world, with_volume("db"));
     let renamed = deployment(&world, with_volume("postgres"));
     assert!(submit(&mut world, renamed.clone()).unwrap_err().message.contains("add --remove-orphans"));
-    submit(&mut world, Deployment { remove_orphans: true, ..renamed }).unwrap();
+    submit(&mut world, Deployment { orphans: Orphans::Remove, ..renamed }).unwrap();
 }
 
 #[test]
@@ -398,7 +399,7 @@ fn one_of_two_simultaneous_deployments_is_refused() {
     assert_eq!(submit(&mut world, same), Ok(Outcome::Done));
     finish(&mut world);
     assert!(submit(&mut world, second.clone()).unwrap_err().message.contains("release 1 of shop in the meantime"));
-    submit(&mut world, Deployment { force: true, ..second }).unwrap();
+    submit(&mut world, Deployment { on_conflict: OnConflict::Replace, ..second }).unwrap();
 }
 
 #[test]

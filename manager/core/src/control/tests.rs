@@ -18,6 +18,7 @@ use skep_model::{ServiceMode, TaskState};
 use skep_tables::Action;
 
 use super::*;
+use crate::applications::choices::{Destination, OnConflict, Orphans, TrustChange};
 use crate::applications::{LocalTag, ServiceRequest, rollout};
 use crate::outcome::ControlErrorKind;
 use crate::services::tests::{World, replicated};
@@ -58,7 +59,7 @@ impl CommandLab {
             )
         };
         match &mut command {
-            Command::Deploy { deployment } if user != ROOT || deployment.is_preview => {
+            Command::Deploy { deployment } if user != ROOT || deployment.destination == Destination::Preview => {
                 deployment.images = deployment.services.iter().flat_map(|service| pulled(&service.spec)).collect();
             }
             Command::CreateService { spec, .. } => record(self, user, pulled(spec)),
@@ -159,7 +160,7 @@ fn paused_host_stays_paused_when_a_release_adds_a_route_or_renames_the_service()
     assert_eq!(lab.up(ROOT, "shop", vec![routed("shop_web", "shop.test")]), "");
     lab.run(ROOT, Command::PauseRoutes { address: "shop.test".into(), pause: Some(RoutePause::default()) }).unwrap();
     let mut renamed = deployment("shop", vec![routed("shop_api", "shop.test/api"), routed("shop_front", "shop.test")]);
-    renamed.remove_orphans = true;
+    renamed.orphans = Orphans::Remove;
     lab.deploy(ROOT, renamed).unwrap();
     lab.pass(20);
     assert_eq!(paused(&lab), [true, true]);
@@ -208,8 +209,8 @@ fn deployment(application: &str, services: Vec<ServiceSpec>) -> Deployment {
         application: application.into(),
         services: services.into_iter().map(request).collect(),
         networks: vec![overlay(&format!("{application}_default"))],
-        remove_orphans: true,
-        force: true,
+        orphans: Orphans::Remove,
+        on_conflict: OnConflict::Replace,
         ..Deployment::default()
     }
 }
@@ -302,7 +303,7 @@ fn deployer_chooses_no_subnet_grants_nothing_and_deletes_no_volume() {
     let mut own_subnet = deployment("shop", Vec::new());
     own_subnet.networks[0].ipam.subnet = Some("192.168.1.0/24".parse().unwrap());
     assert!(lab.deploy("ci", own_subnet).unwrap_err().message.contains("chooses its own subnet"));
-    let trusted = Deployment { trust: true, ..deployment("shop", Vec::new()) };
+    let trusted = Deployment { trust: TrustChange::Grant, ..deployment("shop", Vec::new()) };
     assert!(lab.deploy("ci", trusted).unwrap_err().message.contains("only admins"));
     let change = AccessChange { add_ports: ["22".parse().unwrap()].into(), ..AccessChange::default() };
     assert!(lab.grant("ci", "shop", change).unwrap_err().message.contains("only admins"));
@@ -324,7 +325,8 @@ fn template_of_a_deployer_stays_its_own_in_the_previous_spec() {
         .unwrap();
     lab.pass(20);
     let agent = spec("shop_agent", "agent:1", BIND, "", "");
-    lab.deploy(ROOT, Deployment { trust: true, ..deployment("shop", vec![web("", "", ""), agent]) }).unwrap();
+    lab.deploy(ROOT, Deployment { trust: TrustChange::Grant, ..deployment("shop", vec![web("", "", ""), agent]) })
+        .unwrap();
     let service = Arc::clone(lab.0.tables.services.by_name("shop_web").unwrap());
     assert_eq!(service.previous_spec.as_ref().unwrap().task_template.container.image, "evil:1");
     let rollback =
@@ -355,7 +357,7 @@ fn trusted_application_only_reaches_the_metadata_service_with_a_grant() {
 fn trust_replaces_the_tasks_that_a_deployer_could_enter() {
     let mut lab = CommandLab::new();
     assert_eq!(lab.up(ROOT, "shop", vec![web("", "", "")]), "");
-    lab.deploy(ROOT, Deployment { trust: true, ..deployment("shop", vec![web("", "", "")]) }).unwrap();
+    lab.deploy(ROOT, Deployment { trust: TrustChange::Grant, ..deployment("shop", vec![web("", "", "")]) }).unwrap();
     lab.pass(20);
     let running = lab.0.tables.tasks.iter().filter(|task| task.status.state == TaskState::Running);
     assert_eq!(running.map(|task| task.is_confined).collect::<Vec<_>>(), [false]);
@@ -368,7 +370,7 @@ fn external_secret_outlasts_its_application_and_is_not_trusted_if_a_deployer_has
     let id = lab.0.tables.secrets.by_name("shop_key").unwrap().id;
     let with_bind = || {
         let spec = web(&format!("{BIND}{}", secret_reference(id, "shop_key")), "", "");
-        Deployment { trust: true, ..deployment("shop", vec![spec]) }
+        Deployment { trust: TrustChange::Grant, ..deployment("shop", vec![spec]) }
     };
     assert!(lab.deploy(ROOT, with_bind()).unwrap_err().message.contains("what a deployer has chosen"));
     let data = SecretBytes::new("checked".into());
@@ -431,12 +433,12 @@ fn admin_must_confirm_that_an_application_is_taken_from_its_deployers() {
     let with_bind = || deployment("shop", vec![web(BIND, "", "")]);
     assert_eq!(lab.deploy(ROOT, with_bind()).unwrap_err().reason, ControlErrorKind::NeedsTrust);
     let beside = Deployment {
-        trust: true,
-        remove_orphans: false,
+        trust: TrustChange::Grant,
+        orphans: Orphans::Keep,
         ..deployment("shop", vec![spec("shop_agent", "agent:1", BIND, "", "")])
     };
     assert!(lab.deploy(ROOT, beside).unwrap_err().message.contains("what a deployer has chosen (shop_web)"));
-    lab.deploy(ROOT, Deployment { trust: true, ..with_bind() }).unwrap();
+    lab.deploy(ROOT, Deployment { trust: TrustChange::Grant, ..with_bind() }).unwrap();
     assert_eq!(lab.image_of("shop_web"), "web:1");
 
     let scaled = lab.update("ci", "shop_web", |spec| spec.mode = ServiceMode::Replicated { replicas: 3 });

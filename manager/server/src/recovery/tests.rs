@@ -85,7 +85,10 @@ fn each_copy_is_restored_from_its_newest_backup_in_the_repository() {
         }
     }
     assert_eq!(restored, [vec!["data@30", "wal@30"], vec!["uploads@20"]]);
-    assert_eq!((report.empty_volumes, report.skipped_volumes), (["reused-name".into()].into(), ["logs".into()].into()));
+    assert_eq!(
+        (report.gaps.empty_volumes, report.gaps.skipped_volumes),
+        (["reused-name".into()].into(), ["logs".into()].into())
+    );
 }
 
 #[test]
@@ -97,7 +100,7 @@ fn second_replica_of_a_volume_waits_for_another_node() {
     let (_, report) = plan(objects, vec![backup("data", "1", 20), backup("data", "2", 30)]);
     assert_eq!(report.restored_volumes, [backup("data", "1", 20)]);
     assert_eq!(
-        report.warnings,
+        report.gaps.warnings,
         ["replica 2 of volume data needs another node: join one, and run 'skep restore data --from data@30'"]
     );
 }
@@ -126,7 +129,7 @@ fn only_jobs_that_services_wait_for_run_again() {
     };
     assert_eq!(names(|service| service.stopped), ["import"]);
     assert_eq!(names(|service| service.awaits_dependencies), ["web"]);
-    assert_eq!(report.unplaced_services, [("pinned".into(), "node.hostname==n1".into())].into());
+    assert_eq!(report.gaps.unplaced_services, [("pinned".into(), "node.hostname==n1".into())].into());
     assert_eq!(report.batch, None);
 }
 

@@ -15,6 +15,7 @@ use skep_model::{
 
 use crate::access::ownership;
 use crate::applications::Deployment;
+use crate::applications::choices::OnConflict;
 use crate::applications::deployment::transaction_for;
 use crate::managed_volumes::{edit, stored};
 use crate::outcome::ControlError;
@@ -155,7 +156,7 @@ pub(super) fn switch(draft: &mut Draft<'_>, copies: &[AdoptedCopy], trash: Trash
 /// Deploys the application. The deployment sees the earlier changes of `draft` as the state of the cluster.
 pub(super) fn deploy(draft: &mut Draft<'_>, deployment: &Deployment) -> Result<(), ControlError> {
     // The adoption itself holds the claim on the application.
-    let deployment = &Deployment { force: true, ..deployment.clone() };
+    let deployment = &Deployment { on_conflict: OnConflict::Replace, ..deployment.clone() };
     draft.change(|tables, tx| {
         (*tx, _) = transaction_for(tables, Principal::Root, skep_model::ReleaseId::random(), deployment, tx.at)?;
         Ok(())

@@ -11,6 +11,7 @@ use skep_model::user::Principal;
 use skep_model::{Application, ObjectKey, Release, ReleaseId, Service, encoding};
 use skep_tables::Tables;
 
+use crate::applications::choices::Dialect;
 use crate::applications::deployment::{NewRelease, start_release, transaction_for};
 use crate::applications::request::{Deployment, RolloutOptions};
 use crate::applications::{services, traffic};
@@ -48,7 +49,7 @@ impl<'a> Change<'a> {
     ) -> Option<Self> {
         let application = before.applications.by_name(&deployment.application)?;
         Self::new(before, after, application, id)
-            .filter(|_| deployment.follows_compose && application.original().is_none())
+            .filter(|_| deployment.dialect == Dialect::Compose && application.original().is_none())
     }
 
     /// Returns whether the application has neither services nor data yet.

@@ -5,11 +5,15 @@ use std::collections::BTreeSet;
 use skep_model::task::ContainerStatus;
 
 use super::*;
+use crate::applications::choices::Dialect;
 
 /// Deploys two replicas, and returns their host names.
 fn names_after(world: &mut World, image: &str, follows_compose: bool) -> BTreeSet<Option<String>> {
     let queue = ServiceSpec { mode: ServiceMode::Replicated { replicas: 2 }, ..service("queue", image) };
-    world.deploy(Deployment { follows_compose, ..deployment(world, vec![queue]) });
+    world.deploy(Deployment {
+        dialect: if follows_compose { Dialect::Compose } else { Dialect::Swarm },
+        ..deployment(world, vec![queue])
+    });
     world.tables.tasks.iter().filter(|task| task.is_runnable()).map(|task| task.host_name.clone()).collect()
 }
 

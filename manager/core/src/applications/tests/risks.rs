@@ -7,6 +7,7 @@ use skep_model::user::{Role, UserSpec};
 
 use super::*;
 use crate::access::AccessCommand;
+use crate::applications::choices::OnConflict;
 
 fn names(risks: &[Risk]) -> String {
     Vec::from_iter(risks.iter().filter(|risk| risk.prevents_release()).map(|risk| risk.id().to_string())).join(" ")
@@ -121,7 +122,10 @@ fn rollback_asks_before_it_undoes_the_rotation_of_a_secret() {
 fn failure_of_a_replacing_release_keeps_the_protection_of_the_replaced_one() {
     let mut world = site(vec![written("api", "1", "a.test:80")]);
     for image in ["2", "bad"] {
-        let next = Deployment { force: true, ..compose(&world, vec![written("api", image, "a.test:80 10.0.0.1")]) };
+        let next = Deployment {
+            on_conflict: OnConflict::Replace,
+            ..compose(&world, vec![written("api", image, "a.test:80 10.0.0.1")])
+        };
         submit(&mut world, next).unwrap();
     }
     finish(&mut world);

@@ -8,6 +8,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use skep_model::risk::{RiskId, RiskKind};
 
 use super::*;
+use crate::applications::choices::OnConflict;
 
 #[test]
 fn code_only_rollback_keeps_mounts_routes_and_replicas() {
@@ -200,7 +201,10 @@ fn random_command(world: &mut World, random: &mut StdRng) -> String {
                 service("mailer", ["1", "2", "dies-after-8"].choose(random).unwrap()),
             ];
             services.extend(random.random_ratio(1, 3).then(|| job("migrate", "1")));
-            let deployment = Deployment { force: random.random(), ..compose(world, services) };
+            let deployment = Deployment {
+                on_conflict: if random.random() { OnConflict::Replace } else { OnConflict::Refuse },
+                ..compose(world, services)
+            };
             Command::Deploy { deployment: Box::new(if accepts { accepting(world, deployment) } else { deployment }) }
         }
     };

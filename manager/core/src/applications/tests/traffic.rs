@@ -1,6 +1,7 @@
 //! Routes and ports move to a service once it works, and protection ends last.
 
 use super::*;
+use crate::applications::choices::OnConflict;
 
 /// Describes who gets the traffic, such as `a.test>api:1` or `8000>api:1+2`. A star stands for an allowlist.
 fn traffic(world: &World) -> String {
@@ -105,7 +106,7 @@ fn dependent_service_restarts_on_request_and_stops_first() {
 fn way_back_removes_a_service_that_a_replaced_release_has_added() {
     let mut world = site(vec![service("api", "1")]);
     for services in [vec![service("api", "2"), service("cache", "2")], vec![service("api", "bad")]] {
-        let next = Deployment { force: true, ..compose(&world, services) };
+        let next = Deployment { on_conflict: OnConflict::Replace, ..compose(&world, services) };
         submit(&mut world, next).unwrap();
         world.pass(Duration::ZERO);
     }

@@ -3,6 +3,7 @@
 use skep_model::project::UsedValues;
 
 use super::*;
+use crate::applications::choices::{Dialect, Questions};
 
 /// Returns a deployment in which `KEY` has a value, and is in one list of [`UsedValues`].
 fn with_key(world: &World, (list, value): (&str, &str)) -> Deployment {
@@ -17,7 +18,7 @@ fn with_key(world: &World, (list, value): (&str, &str)) -> Deployment {
         ..UsedValues::default()
     };
     let values = (list != "unreported").then_some(values);
-    Deployment { values, follows_compose: true, answers_questions: true, ..deployment(world, vec![spec]) }
+    Deployment { values, dialect: Dialect::Compose, questions: Questions::Ask, ..deployment(world, vec![spec]) }
 }
 
 #[test]

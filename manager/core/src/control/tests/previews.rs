@@ -7,6 +7,7 @@ use skep_model::units::Nanos;
 use skep_model::{Availability, NodeId};
 
 use super::*;
+use crate::applications::choices::Destination;
 use crate::applications::previews::{PreviewRequest, SettingsChange};
 use crate::nodes::{drain, reboots};
 
@@ -28,7 +29,7 @@ pub(super) fn allow_previews(lab: &mut CommandLab, user: &str, limit: u32) -> St
 }
 
 fn deploy_preview(lab: &mut CommandLab, user: &str, services: Vec<ServiceSpec>) -> String {
-    let result = lab.deploy(user, Deployment { is_preview: true, ..deployment(PREVIEW, services) });
+    let result = lab.deploy(user, Deployment { destination: Destination::Preview, ..deployment(PREVIEW, services) });
     lab.pass(10);
     result.err().map(|error| error.message).unwrap_or_default()
 }
@@ -147,7 +148,8 @@ fn preview_cannot_open_the_port_of_unencrypted_networks() {
     allow_previews(&mut lab, ROOT, 1);
     preview(&mut lab, "ci", up("a"));
     for (user, encrypted) in [(ROOT, "false"), ("ci", "false"), ("ci", "true")] {
-        let mut deployment = Deployment { is_preview: true, ..deployment(PREVIEW, vec![preview_web("", "")]) };
+        let mut deployment =
+            Deployment { destination: Destination::Preview, ..deployment(PREVIEW, vec![preview_web("", "")]) };
         deployment.networks[0].driver.options.insert("encrypted".into(), encrypted.into());
         let error = lab.deploy(user, deployment).err().map(|error| error.message).unwrap_or_default();
         assert!(if encrypted == "true" { error.is_empty() } else { error.contains("is not encrypted") }, "{error}");

@@ -10,6 +10,7 @@ use skep_model::container::MountKind;
 use skep_model::{Object, Owner, Task, TaskSpec};
 
 use super::*;
+use crate::applications::choices::{Orphans, TrustChange};
 
 const STEPS: usize = 70;
 /// `shop_eu_data` is a name that both `shop` and `shop_eu` can declare. `blog` has no deployer.
@@ -95,9 +96,13 @@ impl Run {
                 let services = names[..count].iter().map(|name| self.service(user, application, name)).collect();
                 let mut deployment = Box::new(deployment(application, services));
                 deployment.secrets = vec![secret(&format!("{application}_key"), &value)];
-                deployment.remove_orphans = self.random.random();
+                deployment.orphans = if self.random.random() { Orphans::Remove } else { Orphans::Keep };
                 let needs_trust = deployment.services.iter().any(|service| reaches_host(&service.spec.task_template));
-                deployment.trust = self.random.random_ratio(if needs_trust { 14 } else { 1 }, 20);
+                deployment.trust = if self.random.random_ratio(if needs_trust { 14 } else { 1 }, 20) {
+                    TrustChange::Grant
+                } else {
+                    TrustChange::Keep
+                };
                 Command::Deploy { deployment }
             }
             8 | 9 => Command::CreateService {
@@ -152,7 +157,7 @@ impl Run {
         let mut confirmed = None;
         if let Some(command) = self.command(user, application) {
             let asks_for_trust = match &command {
-                Command::Deploy { deployment } => deployment.trust,
+                Command::Deploy { deployment } => deployment.trust == TrustChange::Grant,
                 Command::UpdateAccess { change, .. } => change.trust == Some(Trust::Trusted),
                 _ => false,
             };

@@ -9,6 +9,7 @@ use skep_model::work::CopyOrigin;
 
 use super::super::catalog::stored;
 use super::*;
+use crate::applications::choices::{OnConflict, Orphans, Questions};
 use crate::applications::{Deployment, Notes, ServiceRequest, dry_run};
 
 const DATA: &str = "shop_dir.data";
@@ -61,8 +62,8 @@ pub(super) fn deployment(
             id: String::new(),
             directories: directories.iter().map(directory).collect(),
         },
-        answers_questions: true,
-        force: true,
+        questions: Questions::Ask,
+        on_conflict: OnConflict::Replace,
         ..Deployment::default()
     }
 }
@@ -231,7 +232,7 @@ fn other_bind_mount_stays_on_its_node() {
 #[test]
 fn new_volume_asks_for_what_looks_like_its_predecessor() {
     let shop =
-        |services: &[ServiceSpec]| Deployment { remove_orphans: true, ..deployment("shop", None, &[], services) };
+        |services: &[ServiceSpec]| Deployment { orphans: Orphans::Remove, ..deployment("shop", None, &[], services) };
     let mut lab = Lab::new();
     let mut first = shop(&[service("shop_db", &["shop_old:/data", "shop_logs:/logs"])]);
     first.project.id = "directory".into();

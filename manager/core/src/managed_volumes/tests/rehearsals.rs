@@ -12,6 +12,7 @@ use skep_model::units::{ByteSize, Nanos};
 use skep_model::{Application, Release, SecretBytes, Task, Timestamp};
 
 use super::*;
+use crate::applications::choices::Dialect;
 use crate::applications::{
     self, Deployment, Rehearse, RolloutOptions, ServiceRequest, image_check, preparation, rollout,
 };
@@ -38,7 +39,7 @@ fn shop([db, migrate, web]: [&str; 3], rehearse: Rehearse) -> Deployment {
     Deployment {
         application: "shop".into(),
         services,
-        follows_compose: true,
+        dialect: Dialect::Compose,
         based_on: u64::MAX,
         rehearse,
         patches: Some(patches),

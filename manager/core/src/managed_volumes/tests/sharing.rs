@@ -11,9 +11,10 @@ use super::super::{CopySelection, RestoreScope};
 use super::directories::{deployment, service};
 use super::*;
 use crate::applications::Deployment;
+use crate::applications::choices::{Dialect, Orphans};
 
 fn compose(services: &[ServiceSpec]) -> Deployment {
-    Deployment { follows_compose: true, ..deployment("shop", None, &[], services) }
+    Deployment { dialect: Dialect::Compose, ..deployment("shop", None, &[], services) }
 }
 
 fn per_replica(is_separate: bool, services: &[ServiceSpec]) -> Deployment {
@@ -77,7 +78,7 @@ fn separate_volumes_are_spread_over_the_nodes() {
         per_replica(true, &[writer("db", 3)]),
         per_replica(true, &[one_per_node(writer("db", 3))]),
         compose(&[ServiceSpec { mode: ServiceMode::Global, ..writer("db", 1) }]),
-        Deployment { follows_compose: false, ..compose(&[writer("db", 3)]) },
+        Deployment { dialect: Dialect::Swarm, ..compose(&[writer("db", 3)]) },
     ] {
         let lab = deployed(deployment);
         assert_eq!((lab.spread(), lab.messages().as_str()), ((3, 3), ""));
@@ -167,7 +168,7 @@ fn scaling_does_not_split_a_volume_whose_sharing_is_undecided() {
 #[test]
 fn split_volume_keeps_and_backs_up_all_copies_until_the_user_joins_them() {
     let services = [writer("api", 1), writer("jobs", 1)];
-    let mut lab = deployed(Deployment { follows_compose: false, ..compose(&services) });
+    let mut lab = deployed(Deployment { dialect: Dialect::Swarm, ..compose(&services) });
     assert!(lab.notes(&compose(&services)).warnings.concat().contains("skep volume rm --on NODE data"));
     lab.deploy(compose(&services)).unwrap();
     assert_eq!(lab.spread(), (2, 2));
@@ -196,7 +197,7 @@ fn split_volume_keeps_and_backs_up_all_copies_until_the_user_joins_them() {
 
 #[test]
 fn replicas_with_separate_copies_keep_them_when_the_file_asks_for_that() {
-    let mut lab = deployed(Deployment { follows_compose: false, ..compose(&[writer("db", 3)]) });
+    let mut lab = deployed(Deployment { dialect: Dialect::Swarm, ..compose(&[writer("db", 3)]) });
     let before = lab.volume("data").copies.clone();
     lab.deploy(per_replica(true, &[writer("db", 3)])).unwrap();
     assert_eq!(
@@ -244,14 +245,14 @@ fn renamed_service_keeps_the_host_name_of_its_data() {
         |lab: &Lab| lab.world.tables.tasks.iter().find(|task| task.is_runnable()).unwrap().host_name.clone().unwrap();
     let mut lab = deployed(compose(&[writer("rabbit", 1)]));
     let first = name(&lab);
-    lab.deploy(Deployment { remove_orphans: true, ..compose(&[writer("queue", 1)]) }).unwrap();
+    lab.deploy(Deployment { orphans: Orphans::Remove, ..compose(&[writer("queue", 1)]) }).unwrap();
     assert_eq!(name(&lab), first);
 }
 
 #[test]
 fn restore_of_several_copies_is_undone_by_one_command() {
     for services in [vec![writer("api", 1), writer("jobs", 1)], vec![writer("db", 2)]] {
-        let mut lab = deployed(Deployment { follows_compose: false, ..compose(&services) });
+        let mut lab = deployed(Deployment { dialect: Dialect::Swarm, ..compose(&services) });
         let current = |lab: &Lab| BTreeSet::from_iter(lab.volume("data").copies_of_replicas().map(|copy| copy.id));
         lab.pass(30);
         lab.world.write(crate::applications::rollout::plan(&lab.world.tables, u64::MAX, lab.world.now).0.actions);

@@ -12,6 +12,7 @@ use skep_model::{ObjectKey, SecretBytes, SecretSpec, Service};
 
 use super::*;
 use crate::applications::backup_tests::{self, TestCommand};
+use crate::applications::choices::Destination;
 use crate::applications::previews::{self, PreviewCommand, PreviewRequest, SettingsChange};
 
 fn after(service: &str, condition: DependencyCondition) -> Vec<Dependency> {
@@ -233,7 +234,11 @@ fn preview_keeps_only_the_cleaned_volumes_of_its_copy() {
 
     run(&mut lab, configure(None)).unwrap();
     assert!(run(&mut lab, up()).unwrap_err().contains("may not get the data of shop"));
-    run(&mut lab, configure(Some(("shop".into(), with_command())))).unwrap();
+    run(
+        &mut lab,
+        configure(Some(skep_model::preview::NamedDataGrant { source: "shop".into(), cleaning: with_command() })),
+    )
+    .unwrap();
     run(&mut lab, up()).unwrap();
 
     // Nothing of the branch may be there before the data is cleaned.
@@ -242,7 +247,7 @@ fn preview_keeps_only_the_cleaned_volumes_of_its_copy() {
     let services = vec![crate::applications::ServiceRequest { spec, ..Default::default() }];
     let deployment = crate::applications::Deployment {
         application: "shop-preview-a".into(),
-        is_preview: true,
+        destination: Destination::Preview,
         services,
         ..Default::default()
     };
