@@ -3,7 +3,7 @@
 use hyper::Method;
 use skep_api_types::backup::BackupList;
 use skep_api_types::container::ContainerSummary;
-use skep_api_types::network::Finding;
+use skep_api_types::monitoring::Finding;
 use skep_api_types::service::Service;
 use skep_api_types::system::Info;
 use skep_model::port::DATABASE_PORTS;

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use skep_api_types::container::{EndpointIpamConfig, EndpointSettings};
+use skep_api_types::monitoring::Finding;
 use skep_api_types::network::{
-    ConfigReference, ConnectRequest, CreateResponse, DisconnectRequest, Finding, Ipam, IpamConfig, Network,
-    NetworkCreate,
+    ConfigReference, ConnectRequest, CreateResponse, DisconnectRequest, Ipam, IpamConfig, Network, NetworkCreate,
 };
 
 use super::prune::{self, PruneArgs};

@@ -10,8 +10,9 @@ use std::net::IpAddr;
 
 use anyhow::Context as _;
 use serde::Serialize;
+use skep_api_types::maintenance::{PublicAddressesRequest, TrustRequest};
 use skep_api_types::managed_volume::StandbyNodeRequest;
-use skep_api_types::node::{Node, PublicAddressesRequest, TrustRequest};
+use skep_api_types::node::Node;
 use skep_api_types::operation::Operation;
 use skep_api_types::system::Info;
 use skep_model::operation::OperationKind;

@@ -1,6 +1,6 @@
 //! `skep plan`: shows what a deployment would change, or what the loss of a node would do.
 
-use skep_api_types::node::LossForecast;
+use skep_api_types::maintenance::LossForecast;
 use skep_model::survival::{Consequence, Effect, Topic};
 
 use super::report::ReportFormat;

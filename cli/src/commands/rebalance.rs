@@ -1,7 +1,7 @@
 //! `skep rebalance`: shows the moves that the cluster has chosen, starts them, and waits for them.
 
 use hyper::Method;
-use skep_api_types::node::RebalancingPlan;
+use skep_api_types::maintenance::RebalancingPlan;
 use skep_api_types::operation::Started;
 
 use crate::client::{Client, read_json};

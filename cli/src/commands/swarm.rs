@@ -5,7 +5,8 @@ pub(super) mod ca;
 use std::io::{BufRead as _, IsTerminal as _, Read as _};
 use std::time::Duration;
 
-use skep_api_types::node::{Node, ReconnectRequest};
+use skep_api_types::maintenance::ReconnectRequest;
+use skep_api_types::node::Node;
 use skep_api_types::swarm::{ExternalCa, InitRequest, JoinRequest, JoinTokens, Swarm, SwarmSpec, UnlockKey};
 use skep_api_types::system::Info;
 use skep_api_types::team::{Credential, JoinTokenRequest};

@@ -5,7 +5,8 @@ mod history;
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, ensure};
-use skep_api_types::node::{Node, RebootStatus, UpgradeRequest};
+use skep_api_types::maintenance::{RebootStatus, UpgradeRequest};
+use skep_api_types::node::Node;
 use skep_api_types::operation::Started;
 use skep_api_types::swarm::Swarm;
 use skep_api_types::system::Info;

@@ -1,11 +1,8 @@
-//! The build cache, and the inputs of builds through `POST /skep/v1/build`.
+//! The inputs of builds through `POST /skep/v1/build`.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use skep_model::Timestamp;
-
-use crate::null_if_empty;
 
 /// The directory of the archive that has the build context.
 pub const CONTEXT_DIR: &str = "context";
@@ -66,56 +63,3 @@ pub struct AgentConnection {
 
 /// Maximum length of a message of the SSH agent protocol in bytes, as in OpenSSH.
 pub const AGENT_MESSAGE_LEN_MAX: u32 = 256 << 10;
-
-/// An event of a build step, in the response of `POST /skep/v1/build`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct StepEvent {
-    /// The number of the step, starting at 1.
-    pub number: usize,
-    pub state: StepState,
-}
-
-/// The state of a build step.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "lowercase")]
-pub enum StepState {
-    /// The step has begun. `total` is the number of steps in the build.
-    Started {
-        instruction: String,
-        total: usize,
-    },
-    /// The result of the step was found in the cache.
-    Cached,
-    /// The step's command has started.
-    Running,
-    /// The step's command has written the text in the message's field `stream`.
-    Output,
-    Failed,
-}
-
-/// An entry of the build cache.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct CacheRecord {
-    #[serde(rename = "ID")]
-    pub id: String,
-    #[serde(rename = "Type")]
-    pub kind: String,
-    pub description: String,
-    pub in_use: bool,
-    pub shared: bool,
-    pub size: u64,
-    pub created_at: Timestamp,
-    pub last_used_at: Timestamp,
-}
-
-/// The response to a request that removes unused build cache.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct PruneResponse {
-    #[serde(serialize_with = "null_if_empty")]
-    pub caches_deleted: Vec<String>,
-    pub space_reclaimed: u64,
-}

@@ -150,3 +150,13 @@ pub struct Histogram {
     /// Sentences that say which lines are missing.
     pub warnings: Vec<String>,
 }
+
+/// A result of the network check.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Finding {
+    pub subject: String,
+    /// The description of the problem, or `None` if the check succeeded.
+    pub problem: Option<String>,
+}

@@ -212,13 +212,3 @@ pub struct PruneResponse {
     #[serde(serialize_with = "null_if_empty")]
     pub networks_deleted: Vec<String>,
 }
-
-/// A result of the network check. Not part of Docker's API.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "PascalCase", default)]
-pub struct Finding {
-    pub subject: String,
-    /// The description of the problem, or `None` if the check succeeded.
-    pub problem: Option<String>,
-}

@@ -3,7 +3,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::build::StepEvent;
 use crate::is_default;
 
 /// A message about the progress of an operation. Only some of the fields are set.
@@ -110,4 +109,32 @@ impl Progress {
         let error_detail = Some(ErrorDetail { message: message.clone(), ..ErrorDetail::default() });
         Self { error: message, error_detail, ..Self::default() }
     }
+}
+
+/// An event of a build step, in the response of `POST /skep/v1/build`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct StepEvent {
+    /// The number of the step, starting at 1.
+    pub number: usize,
+    pub state: StepState,
+}
+
+/// The state of a build step.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum StepState {
+    /// The step has begun. `total` is the number of steps in the build.
+    Started {
+        instruction: String,
+        total: usize,
+    },
+    /// The result of the step was found in the cache.
+    Cached,
+    /// The step's command has started.
+    Running,
+    /// The step's command has written the text in the message's field `stream`.
+    Output,
+    Failed,
 }

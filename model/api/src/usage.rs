@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::build::CacheRecord;
+use crate::build_cache::CacheRecord;
 use crate::container::ContainerSummary;
 use crate::image::ImageSummary;
 use crate::volume::Volume;

@@ -17,7 +17,7 @@ use axum::response::Response;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde::Deserialize;
-use skep_api_types::build::PruneResponse;
+use skep_api_types::build_cache::PruneResponse;
 use skep_api_types::json;
 use skep_api_types::progress::{Aux, MissingSource, Progress};
 use skep_builder::{

@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::extract::Query;
-use skep_api_types::build::CacheRecord;
+use skep_api_types::build_cache::CacheRecord;
 use skep_api_types::container::ContainerSummary;
 use skep_api_types::image::ImageSummary;
 use skep_api_types::usage::{DirectoryUsage, DiskUsage, DiskUsageLists, Usage};

@@ -2,7 +2,7 @@
 
 use axum::Json;
 use serde::Deserialize;
-use skep_api_types::network::Finding;
+use skep_api_types::monitoring::Finding;
 use skep_docker_api::networks::find;
 use skep_http::query::Query;
 use skep_http::{ApiError, State};

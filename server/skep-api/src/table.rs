@@ -159,12 +159,12 @@ routes! {
     /// Returns the addresses of this manager's host, at which a new node may reach it.
     get "/checks/addresses" (ADMIN) => checks::addresses [returns: Vec<String>];
     /// Tries the ports between the nodes.
-    post "/checks/ports" (ADMIN) => checks::ports::all [returns: Vec<api::network::Finding>];
+    post "/checks/ports" (ADMIN) => checks::ports::all [returns: Vec<api::monitoring::Finding>];
     /// Tries the ports between this node and some others.
     post "/checks/ports/local" (ADMIN) => checks::ports::local [internal];
     /// Tries a registry from each node, and the certificate authority, the DNS provider and the backup target from each manager.
     post "/checks/services" (ADMIN) => checks::services::all
-        [query: checks::services::ImageQuery, returns: Vec<api::network::Finding>];
+        [query: checks::services::ImageQuery, returns: Vec<api::monitoring::Finding>];
     /// Tries the services that this node needs.
     post "/checks/services/local" (ADMIN) => checks::services::local [internal];
     /// Removes the unused images and the build cache of this node.
@@ -263,16 +263,16 @@ routes! {
     get "/metrics/requests/{service}" (ADMIN) => metrics::local_requests [internal];
     /// Checks the networks of this node, and optionally one network or service.
     get "/networks/diagnose" (ADMIN) => diagnose::diagnose
-        [query: diagnose::DiagnoseQuery, returns: Vec<api::network::Finding>];
+        [query: diagnose::DiagnoseQuery, returns: Vec<api::monitoring::Finding>];
     /// Drains a node, optionally after moving its volumes.
-    post "/nodes/{id}/drain" (ADMIN) => nodes::drain [body: api::node::DrainRequest, returns: api::node::DrainStarted];
+    post "/nodes/{id}/drain" (ADMIN) => nodes::drain [body: api::maintenance::DrainRequest, returns: api::maintenance::DrainStarted];
     /// Predicts what the loss of a node would do.
-    get "/nodes/{id}/loss" (ADMIN) => nodes::forecast_loss [returns: api::node::LossForecast];
+    get "/nodes/{id}/loss" (ADMIN) => nodes::forecast_loss [returns: api::maintenance::LossForecast];
     /// Chooses the host that acts as a node, if several hosts have its disk, or its server was restored from a snapshot.
-    post "/nodes/{id}/trust" (ADMIN) => nodes::trust_host [body: api::node::TrustRequest];
+    post "/nodes/{id}/trust" (ADMIN) => nodes::trust_host [body: api::maintenance::TrustRequest];
     /// Sets the addresses at which visitors reach a node.
     post "/nodes/{id}/public-addresses" (ADMIN) => nodes::set_public_addresses
-        [body: api::node::PublicAddressesRequest];
+        [body: api::maintenance::PublicAddressesRequest];
     /// Sends the request to `/{path}` on another node, and returns that node's response.
     any "/nodes/{id}/proxy/{*path}" (ADMIN) => node_calls::proxy [];
     /// Sets whether a worker may get standby copies of volumes.
@@ -280,7 +280,7 @@ routes! {
         [body: api::managed_volume::StandbyNodeRequest];
     /// Drains a node, and then removes it from the cluster.
     post "/nodes/{id}/remove" (ADMIN) => nodes::start_removal
-        [body: api::node::RemovalRequest, returns: api::node::DrainStarted];
+        [body: api::maintenance::RemovalRequest, returns: api::maintenance::DrainStarted];
     /// Starts a one-off container after the client has attached to it.
     post "/one-offs/{id}/start" (DEPLOYER.when(Condition::Command)) => services::one_off::start [];
     /// Lists the operations of all kinds that run, or have ended recently.
@@ -309,17 +309,17 @@ routes! {
     get "/problems" (VIEWER) => problems::explain
         [query: skep_monitoring::problems::ProblemQuery, returns: api::monitoring::Explanation];
     /// Returns the tasks that rebalancing would move now.
-    get "/rebalancing" (ADMIN) => nodes::plan_rebalancing [returns: api::node::RebalancingPlan];
+    get "/rebalancing" (ADMIN) => nodes::plan_rebalancing [returns: api::maintenance::RebalancingPlan];
     /// Starts to move tasks away from the nodes that have more than their share.
     post "/rebalancing" (ADMIN) => nodes::rebalance [returns: api::operation::Started];
     /// Lists the nodes of the current or the last series of reboots.
-    get "/reboots" (ADMIN) => reboots::list [returns: Vec<api::node::RebootStatus>];
+    get "/reboots" (ADMIN) => reboots::list [returns: Vec<api::maintenance::RebootStatus>];
     /// Starts to reboot nodes, one at a time.
-    post "/reboots" (ADMIN) => reboots::start [body: api::node::RebootRequest, returns: api::operation::Started];
+    post "/reboots" (ADMIN) => reboots::start [body: api::maintenance::RebootRequest, returns: api::operation::Started];
     /// Returns what a series of reboots would interrupt.
-    post "/reboots/plan" (ADMIN) => reboots::plan [body: api::node::RebootRequest, returns: api::node::RebootPlan];
+    post "/reboots/plan" (ADMIN) => reboots::plan [body: api::maintenance::RebootRequest, returns: api::maintenance::RebootPlan];
     /// Tells nodes the address of this manager, and returns a message for each that has not answered.
-    post "/reconnect" (ADMIN) => nodes::reconnect [body: api::node::ReconnectRequest, returns: Vec<String>];
+    post "/reconnect" (ADMIN) => nodes::reconnect [body: api::maintenance::ReconnectRequest, returns: Vec<String>];
     /// Finds the service and the containers for a name such as `web` or `web.2`.
     get "/resolve" (VIEWER) => names::resolve [query: names::ResolveQuery, returns: api::commands::Resolution];
     /// Lists all routes with the state of their certificates, and the problems of the proxies.
@@ -366,7 +366,7 @@ routes! {
     /// Streams the log of a task's container on this node.
     get "/tasks/{id}/container-log" (ADMIN) => task_logs::read_local [internal];
     /// Starts to install a binary on nodes, one at a time. `/reboots` shows the progress.
-    post "/upgrade" (ADMIN) => reboots::upgrade [body: api::node::UpgradeRequest, returns: api::operation::Started];
+    post "/upgrade" (ADMIN) => reboots::upgrade [body: api::maintenance::UpgradeRequest, returns: api::operation::Started];
     /// Lists the users.
     get "/users" (ADMIN) => users::list [returns: Vec<api::team::User>];
     /// Adds a user, and returns the token.

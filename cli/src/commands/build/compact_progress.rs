@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
-use skep_api_types::build::{StepEvent, StepState};
 use skep_api_types::progress::Progress;
+use skep_api_types::progress::{StepEvent, StepState};
 
 use crate::output::print_line;
 

@@ -1,6 +1,7 @@
 //! `skep node drain`: asks the cluster to drain a node, and shows the progress.
 
-use skep_api_types::node::{DrainRequest, DrainStarted, Node};
+use skep_api_types::maintenance::{DrainRequest, DrainStarted};
+use skep_api_types::node::Node;
 use skep_model::units::Nanos;
 
 use crate::client::{Client, escape};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use skep_api_types::node::{RebootPlan, RebootRequest, RebootStatus};
+use skep_api_types::maintenance::{RebootPlan, RebootRequest, RebootStatus};
 use skep_api_types::operation::Started;
 use skep_model::reboot::{MaintenancePhase, RebootOptions};
 use skep_model::units::Nanos;

@@ -1,7 +1,8 @@
 //! `skep node rm`: asks the cluster to drain and remove a node, and shows the progress.
 
+use skep_api_types::maintenance::{DrainStarted, RemovalRequest};
 use skep_api_types::managed_volume::VolumeCopy;
-use skep_api_types::node::{DrainStarted, Node, RemovalRequest};
+use skep_api_types::node::Node;
 use skep_model::managed_volume::CopyState;
 use skep_model::units::Nanos;
 

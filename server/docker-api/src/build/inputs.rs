@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 use axum::extract::Request;
 use axum::response::Response;
-use skep_api_types::build::{AdditionalContext, BuildInputs, CONTEXT_DIR, DOCKERFILE_DIR, StepEvent, StepState};
+use skep_api_types::build::{AdditionalContext, BuildInputs, CONTEXT_DIR, DOCKERFILE_DIR};
+use skep_api_types::progress::{StepEvent, StepState};
 use skep_builder::{BuildClient, BuildEvent, BuildOptions, NamedContext};
 use skep_http::query::Query;
 use skep_http::{ApiError, Caller, State};

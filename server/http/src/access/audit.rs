@@ -143,7 +143,7 @@ fn subject(path: &str, body: &Value) -> Option<String> {
         let request = convert::<skep_api_types::managed_volume::RecoverRequest>(body.clone()).ok()?;
         return Some([request.volumes.join(" "), request.id].join(" ").trim().to_owned());
     } else if path.ends_with("/v1/reboots") {
-        let skep_api_types::node::RebootRequest { nodes, all, options } = convert(body.clone()).ok()?;
+        let skep_api_types::maintenance::RebootRequest { nodes, all, options } = convert(body.clone()).ok()?;
         let nodes = if all { "--all".to_owned() } else { nodes.join(" ") };
         return Some(if options.command.is_empty() { nodes } else { format!("{nodes} -- {}", options.command) });
     } else if path.ends_with("/volume-failovers") {

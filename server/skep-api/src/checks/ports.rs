@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::Json;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
-use skep_api_types::network::Finding;
+use skep_api_types::monitoring::Finding;
 use skep_host_net::udp_probe::Exchange;
 use skep_http::json::{JsonBody, parse};
 use skep_http::{ApiError, State};
