@@ -10,77 +10,38 @@
 /// The version of this build.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-pub mod condition;
-pub mod id;
-pub mod image_check;
-pub mod name;
-pub mod version;
+// The folders sort the files by subject. They are not part of the paths.
+mod access;
+mod applications;
+mod basics;
+mod monitoring;
+mod nodes;
+mod operations;
+mod routing;
+mod services;
+mod tasks;
+mod volumes;
 
-mod address_range;
-pub mod adoption;
-pub mod agreement;
-pub mod alert;
-pub mod anonymous_volumes;
-pub mod application;
-pub mod attachment;
-pub mod backup;
-pub mod backup_plan;
-pub mod backup_test;
-pub mod budget;
-pub mod build_settings;
-pub mod certificate;
+pub use self::access::{owned_image, owner, registry_login};
+pub use self::applications::{application, build_settings, git, image_check, preview, project, risk};
+use self::basics::object_key;
+pub use self::basics::{id, meta, name, remedy, spec_error, version};
+pub use self::monitoring::{alert, history, problem, survival};
+pub use self::nodes::{agreement, condition, constraint, node, node_key, node_ports, reboot, scaling};
+pub use self::operations::{adoption, backup_test, operation, volume_operation, work};
+use self::routing::address_range;
+pub use self::routing::{certificate, dns, port, route, target};
+pub use self::services::{
+    anonymous_volumes, attachment, config, csi_volume, entry_points, network, overlay, proxy, secret, service,
+};
+pub use self::tasks::{
+    budget, container, device, expansion, generic_resource, mode, one_off, readiness, resources, schedule, task,
+};
+pub use self::volumes::{backup, backup_plan, managed_volume, node_path, volume_policy};
+
 pub mod cluster;
-pub mod config;
-pub mod constraint;
-pub mod container;
-pub mod csi_volume;
-pub mod device;
-pub mod dns;
-pub mod entry_points;
-pub mod expansion;
-pub mod git;
-pub mod history;
-pub mod managed_volume;
-pub mod meta;
-pub mod mode;
-pub mod network;
-pub mod node;
-pub mod node_key;
-pub mod node_path;
-pub mod node_ports;
 pub mod object;
-mod object_key;
-pub mod one_off;
-pub mod operation;
-pub mod overlay;
-pub mod owned_image;
-pub mod owner;
-pub mod port;
-pub mod preview;
-pub mod problem;
-pub mod project;
-pub mod proxy;
-pub mod readiness;
-pub mod reboot;
-pub mod registry_login;
-pub mod remedy;
-pub mod resources;
-pub mod risk;
-pub mod route;
-pub mod scaling;
-pub mod schedule;
-pub mod secret;
-pub mod service;
-pub mod spec_error;
-pub mod survival;
-pub mod target;
-pub mod task;
 pub mod user;
-pub mod volume_operation;
-pub mod volume_policy;
-pub mod work;
-
-pub mod generic_resource;
 
 #[doc(hidden)]
 pub mod fixtures;
