@@ -1,4 +1,5 @@
-//! The requests and responses of the Docker Engine API, for the daemon and for the client.
+//! The requests and responses of the API, for the daemon and for the client. Those in `docker_api/` are Docker's, and those
+//! in `skep_api/` are Skep's own.
 //!
 //! The types contain the fields that Skep uses, with the names from Docker's API documentation. Use
 //! [`json::read`] to deserialize them, because Docker clients and daemons may send `null` instead
@@ -8,40 +9,20 @@
 //! that lacks one would compile. Clients also depend on Docker's deviations from its specification, such as `null` for
 //! an empty list. `api_schema.rs` in the system tests compares the responses with that specification.
 
-pub mod adoption;
-pub mod application;
-pub mod backup;
-pub mod build;
-pub mod build_cache;
-pub mod commands;
-pub mod container;
-pub mod dns;
-pub mod docker;
-pub mod event;
-pub mod exec;
-pub mod git;
-pub mod image;
+// The folders sort the files by subject. They are not part of the paths.
+mod docker_api;
+mod skep_api;
+
+pub use self::docker_api::{
+    build_cache, container, event, exec, image, network, node, payload, progress, service, stats, swarm, system, task,
+    usage, volume,
+};
+pub use self::skep_api::{
+    adoption, application, backup, build, commands, dns, docker, git, maintenance, managed_volume, monitoring,
+    operation, preview, registry, route, team, volume_operation,
+};
+
 pub mod json;
-pub mod maintenance;
-pub mod managed_volume;
-pub mod monitoring;
-pub mod network;
-pub mod node;
-pub mod operation;
-pub mod payload;
-pub mod preview;
-pub mod progress;
-pub mod registry;
-pub mod route;
-pub mod service;
-pub mod stats;
-pub mod swarm;
-pub mod system;
-pub mod task;
-pub mod team;
-pub mod usage;
-pub mod volume;
-pub mod volume_operation;
 
 use serde::{Deserialize, Serialize, Serializer};
 
