@@ -3,8 +3,8 @@
 use serde::Serialize;
 use skep_api_types::application::{Access, AccessRequest};
 
-use super::selection::ApplicationArg;
 use crate::client::Client;
+use crate::commands::selection::ApplicationArg;
 use crate::converge::release::application_path;
 use crate::output::{OutputArg, natural_key, print_line, print_note};
 
@@ -70,7 +70,7 @@ struct AppRow {
 }
 
 /// Returns all applications, with what they may do.
-pub(super) async fn list(client: &Client) -> anyhow::Result<Vec<Access>> {
+pub(crate) async fn list(client: &Client) -> anyhow::Result<Vec<Access>> {
     client.get("/skep/v1/applications").await
 }
 
@@ -98,7 +98,7 @@ pub(crate) async fn run(client: &Client, command: AppCommand) -> anyhow::Result<
             format.print_list(&columns, applications, row)
         }
         AppCommand::Export { output, application } => {
-            super::export::application(client, &application.name()?, output.as_deref()).await
+            crate::commands::export::application(client, &application.name()?, output.as_deref()).await
         }
         AppCommand::Update(args) => {
             let name = args.application.name()?;

@@ -5,9 +5,9 @@
 mod builds;
 mod directories;
 mod images;
-pub(super) mod new_volumes;
-pub(super) mod removal;
-pub(super) mod run;
+pub(crate) mod new_volumes;
+pub(crate) mod removal;
+pub(crate) mod run;
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
@@ -29,23 +29,23 @@ use skep_model::container::{ConfigReference, MountKind, SecretReference};
 use skep_model::risk::Risk;
 use skep_model::{ConfigId, SecretBytes, SecretId, ServiceSpec};
 
-pub(super) use self::images::ResolveImagePolicy;
+pub(crate) use self::images::ResolveImagePolicy;
 use self::new_volumes::AnswerArgs;
-use super::build::FilesRead;
-use super::digests::{resolve_digest, with_digest};
-use super::releases::print_changes;
-use super::risks::{self, ConsentArgs};
 use crate::client::{Client, needs_confirmation};
+use crate::commands::build::FilesRead;
+use crate::commands::digests::{resolve_digest, with_digest};
+use crate::commands::releases::print_changes;
+use crate::commands::risks::{self, ConsentArgs};
 use crate::confirmation::confirm;
 use crate::converge::release::application_path;
-pub(super) use crate::converge::release::services;
+pub(crate) use crate::converge::release::services;
 use crate::credentials::DockerCliConfig;
 use crate::local_files::{LocalFiles, repository_of};
 use crate::output::{all_warnings, escape_controls, mute_warnings, print_line, print_note, print_warning};
 
 /// The command whose conventions a deployment follows.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Style {
+pub(crate) enum Style {
     /// As `docker compose up`: builds images, and lets services use the files of this host.
     Up,
     /// As `docker stack deploy`: replaces an unfinished deployment, stops old tasks first, and keeps credentials.
@@ -54,30 +54,30 @@ pub(super) enum Style {
 
 /// The options of a deployment.
 #[derive(Clone)]
-pub(super) struct Options {
-    pub(super) style: Style,
-    pub(super) with_registry_auth: bool,
-    pub(super) remove_orphans: bool,
-    pub(super) force: bool,
-    pub(super) trust: bool,
+pub(crate) struct Options {
+    pub(crate) style: Style,
+    pub(crate) with_registry_auth: bool,
+    pub(crate) remove_orphans: bool,
+    pub(crate) force: bool,
+    pub(crate) trust: bool,
     /// Whether the deployment takes over from Docker.
-    pub(super) adopts: bool,
-    pub(super) is_preview: bool,
-    pub(super) answers: AnswerArgs,
-    pub(super) consent: ConsentArgs,
+    pub(crate) adopts: bool,
+    pub(crate) is_preview: bool,
+    pub(crate) answers: AnswerArgs,
+    pub(crate) consent: ConsentArgs,
     /// The keys of the services that get new tasks in any case. An empty list means all services.
-    pub(super) force_recreate: Option<Vec<String>>,
+    pub(crate) force_recreate: Option<Vec<String>>,
     /// See [`skep_model::project::Project::id`].
-    pub(super) project_id: String,
-    pub(super) rollout: RolloutOptions,
-    pub(super) rehearse: Rehearse,
+    pub(crate) project_id: String,
+    pub(crate) rollout: RolloutOptions,
+    pub(crate) rehearse: Rehearse,
     /// The query of the request.
-    pub(super) query: String,
+    pub(crate) query: String,
 }
 
 /// Whether the cluster tries a deployment on a copy of the data.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Rehearse {
+pub(crate) enum Rehearse {
     /// It does so first if the files have `x-rehearse`.
     AsInFiles,
     First,
@@ -86,14 +86,14 @@ pub(super) enum Rehearse {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Action {
+pub(crate) enum Action {
     Deploy,
     /// Changes nothing on this host or in the cluster.
     Plan,
 }
 
 /// Deploys a project. Prints and returns the changes.
-pub(super) async fn deploy(client: &Client, project: &ComposeProject, options: &Options) -> anyhow::Result<Changes> {
+pub(crate) async fn deploy(client: &Client, project: &ComposeProject, options: &Options) -> anyhow::Result<Changes> {
     let changes = match send(client, project.clone(), options, Action::Deploy).await {
         Err(error) if needs_confirmation(&error) && std::io::stdin().is_terminal() => {
             print_warning(&error);
@@ -118,12 +118,12 @@ pub(super) async fn deploy(client: &Client, project: &ComposeProject, options: &
 }
 
 /// Returns the changes that [`deploy`] would make.
-pub(super) async fn plan(client: &Client, project: ComposeProject, options: &Options) -> anyhow::Result<Changes> {
+pub(crate) async fn plan(client: &Client, project: ComposeProject, options: &Options) -> anyhow::Result<Changes> {
     send(client, project, options, Action::Plan).await
 }
 
 /// Like [`plan`], but prints nothing and asks no registry. An image only changes if its name does.
-pub(super) async fn outline(client: &Client, project: ComposeProject, options: &Options) -> anyhow::Result<Changes> {
+pub(crate) async fn outline(client: &Client, project: ComposeProject, options: &Options) -> anyhow::Result<Changes> {
     let client = &client.for_application(&project.name);
     let path = format!("{}/plan", application_path(&project.name));
     let tags = project.services.iter().map(|service| with_default_tag(&service.image));
@@ -140,7 +140,7 @@ pub(super) async fn outline(client: &Client, project: ComposeProject, options: &
 }
 
 /// Returns the services and objects of a project, in a form that can be compared.
-pub(super) fn content(project: &ComposeProject) -> anyhow::Result<Vec<u8>> {
+pub(crate) fn content(project: &ComposeProject) -> anyhow::Result<Vec<u8>> {
     let services = Vec::from_iter(project.services.iter().map(with_payloads));
     let payloads = [requests(&project.secrets), requests(&project.configs)];
     Ok(serde_json::to_vec(&(services, payloads, requests(&project.networks), requests(&project.volumes)))?)
@@ -196,7 +196,7 @@ async fn check_cluster_version(client: &Client, project: &ComposeProject) -> any
 }
 
 /// Returns the warnings about the ports that a deployment opens to everybody.
-pub(super) fn exposures(project: &ComposeProject, style: Style) -> Vec<String> {
+pub(crate) fn exposures(project: &ComposeProject, style: Style) -> Vec<String> {
     let networks = requests(&project.networks);
     let mut warnings = Vec::new();
     for service in &project.services {
@@ -212,17 +212,17 @@ fn has_new_settings(change: &ServiceChange) -> bool {
 }
 
 /// A request whose images and files the daemon has.
-pub(super) struct Prepared {
-    pub(super) request: DeployRequest,
-    pub(super) warnings: Vec<String>,
+pub(crate) struct Prepared {
+    pub(crate) request: DeployRequest,
+    pub(crate) warnings: Vec<String>,
     /// The warnings about the files of hosts, each after the name of its service.
-    pub(super) file_warnings: Vec<(String, String)>,
+    pub(crate) file_warnings: Vec<(String, String)>,
     /// The differences from Compose that need no action, by the name of their service.
     remarks: BTreeMap<String, Vec<String>>,
 }
 
 /// Does the client's part of a deployment. `pinned` has the images that are already chosen, by their names in `project`.
-pub(super) async fn prepare(
+pub(crate) async fn prepare(
     client: &Client,
     mut project: ComposeProject,
     options: &Options,
@@ -383,7 +383,7 @@ async fn submit(
 }
 
 /// Returns the command that repeats this deployment of the application `name`.
-pub(super) fn retry_command(name: &str) -> String {
+pub(crate) fn retry_command(name: &str) -> String {
     let is_push = new_volumes::is_checkout(std::path::Path::new("."));
     if is_push { format!("skep git retry -p {name}") } else { risks::own_command() }
 }

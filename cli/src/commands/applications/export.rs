@@ -11,11 +11,11 @@ use skep_api_types::network::{Network, NetworkCreate};
 use skep_compose::export::Export;
 use skep_model::owner::NAMESPACE_LABEL;
 
-use super::deployment;
 use crate::client::Client;
+use crate::commands::deployment;
 use crate::output::print_text;
 
-pub(super) async fn application(client: &Client, name: &str, output: Option<&Path>) -> anyhow::Result<()> {
+pub(crate) async fn application(client: &Client, name: &str, output: Option<&Path>) -> anyhow::Result<()> {
     let mut services = deployment::services(client, name).await?;
     ensure!(!services.is_empty(), "application {name} has no services: see 'skep stack ls'");
     services.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));

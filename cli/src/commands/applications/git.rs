@@ -12,8 +12,8 @@ use skep_api_types::preview::Settings;
 use skep_model::SecretBytes;
 use skep_model::git::GitSpec;
 
-use super::selection::ApplicationArg;
 use crate::client::{Client, escape};
+use crate::commands::selection::ApplicationArg;
 use crate::converge::release::application_path;
 use crate::local_files::read_text;
 use crate::output::{OutputArg, escape_controls, print_line, print_note, print_prose, print_warning};
@@ -155,7 +155,7 @@ fn path(application: &str, operation: &str) -> String {
 }
 
 /// Returns the repositories that the caller may see: those of one application, or of all.
-pub(super) async fn visible(client: &Client, application: Option<&str>) -> anyhow::Result<Vec<Repository>> {
+pub(crate) async fn visible(client: &Client, application: Option<&str>) -> anyhow::Result<Vec<Repository>> {
     let mut repositories: Vec<Repository> = client.list_if_allowed(GIT_PATH).await?;
     repositories.retain(|repository| application.is_none_or(|name| repository.application == name));
     Ok(repositories)
@@ -219,7 +219,7 @@ async fn add(client: &Client, args: AddArgs) -> anyhow::Result<()> {
     spec.validate().map_err(anyhow::Error::msg)?;
     let project = args.application.project_name.map_or_else(|| default_name(&spec), Ok)?;
     let name = ApplicationArg { project_name: Some(project), env: args.application.env }.name()?;
-    super::selection::check_name(&name)?;
+    crate::commands::selection::check_name(&name)?;
     if let Some(before) = list(client).await?.iter().find(|it| it.application.eq_ignore_ascii_case(&name)) {
         confirm_change(&name, &before.spec, &spec, args.yes)?;
     }
@@ -364,7 +364,7 @@ fn print_table(repositories: &[Repository], format: OutputArg) -> anyhow::Result
 }
 
 /// Prints the main branch of each repository, for `skep status`.
-pub(super) async fn print_summary(client: &Client, application: Option<&str>) -> anyhow::Result<()> {
+pub(crate) async fn print_summary(client: &Client, application: Option<&str>) -> anyhow::Result<()> {
     let mut repositories = visible(client, application).await?;
     if repositories.is_empty() {
         return Ok(());

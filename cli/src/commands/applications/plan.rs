@@ -3,9 +3,9 @@
 use skep_api_types::maintenance::LossForecast;
 use skep_model::survival::{Consequence, Effect, Topic};
 
-use super::report::ReportFormat;
-use super::up::{self, DeployArgs};
 use crate::client::{Client, escape};
+use crate::commands::report::ReportFormat;
+use crate::commands::up::{self, DeployArgs};
 use crate::output::problems::wrapped;
 use crate::output::{Tone, escape_controls, print_line};
 

@@ -15,11 +15,11 @@ use skep_model::preview::{SECRETS_DIR, VISITOR, application_name, name_for};
 use skep_model::units::{Nanos, describe_duration};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::report::ReportArg;
-use super::selection::{ApplicationArg, ProjectSelectionArgs};
-use super::up;
-use super::values::lifetime;
 use crate::client::{Client, escape, is_not_found};
+use crate::commands::report::ReportArg;
+use crate::commands::selection::{ApplicationArg, ProjectSelectionArgs};
+use crate::commands::up;
+use crate::commands::values::lifetime;
 use crate::converge::release::{RolloutArgs, WaitOutcome, application_path, short_name};
 use crate::local_files::read_text;
 use crate::operations;

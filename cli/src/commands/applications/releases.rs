@@ -8,9 +8,9 @@ use skep_model::application::{ReleaseReason, ReleaseState};
 use skep_model::risk::Risk;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::risks::{self, ConsentArgs};
-use super::selection::ApplicationArg;
 use crate::client::Client;
+use crate::commands::risks::{self, ConsentArgs};
+use crate::commands::selection::ApplicationArg;
 use crate::converge::release::{self, RolloutArgs, WaitOutcome, application_path, short_name};
 use crate::output::{OutputArg, Tone, escape_controls, print_line, print_note, print_prose, print_warning};
 
@@ -230,7 +230,7 @@ pub(crate) fn print_changes(application: &str, changes: &Changes) -> anyhow::Res
 }
 
 /// Describes the tasks that stop and start, for example "replaces 2 tasks on n1, n2".
-pub(super) fn describe_tasks(ServiceChange { stopped_tasks, new_tasks, pauses, .. }: &ServiceChange) -> String {
+pub(crate) fn describe_tasks(ServiceChange { stopped_tasks, new_tasks, pauses, .. }: &ServiceChange) -> String {
     let tasks = |count: u64| if count == 1 { "1 task".to_owned() } else { format!("{count} tasks") };
     let nodes = new_tasks.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
     let text = match (*stopped_tasks, new_tasks.values().sum()) {

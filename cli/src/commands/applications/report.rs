@@ -7,9 +7,9 @@ use std::os::fd::AsFd as _;
 use skep_api_types::application::{FieldChange, Report, ReportStatus, ServiceAction, ServiceChange};
 use skep_model::Timestamp;
 
-use super::releases::describe_tasks;
-use super::risks::Refusal;
 use crate::client::is_unavailable;
+use crate::commands::releases::describe_tasks;
+use crate::commands::risks::Refusal;
 use crate::converge::release::short_name;
 use crate::output::{all_warnings, format_error};
 
@@ -17,18 +17,18 @@ use crate::output::{all_warnings, format_error};
 pub(crate) struct ReportArg {
     /// Print only the result on standard output, also after a failure. The progress goes to standard error
     #[arg(long, value_name = "FORMAT")]
-    pub(super) format: Option<ReportFormat>,
+    pub(crate) format: Option<ReportFormat>,
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
-pub(super) enum ReportFormat {
+pub(crate) enum ReportFormat {
     Json,
     Markdown,
 }
 
 impl ReportArg {
     /// Runs a command that fills a report, and prints that if the user has asked for it.
-    pub(super) async fn collect(
+    pub(crate) async fn collect(
         &self,
         command: impl AsyncFnOnce(&mut Report) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {

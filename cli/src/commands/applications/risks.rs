@@ -11,7 +11,7 @@ use crate::output::{Tone, escape_controls, print_note};
 
 /// The risks that the user accepts on the command line.
 #[derive(Clone, Default, clap::Args)]
-pub(super) struct ConsentArgs {
+pub(crate) struct ConsentArgs {
     /// Accept a risk that a refusal has named, such as lost-value:SMTP_HOST (repeatable)
     #[arg(long, value_name = "RISK")]
     accept: Vec<RiskId>,
@@ -23,24 +23,24 @@ pub(super) struct ConsentArgs {
 /// The error for a release whose risks the user has not accepted.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
-pub(super) struct Refusal {
+pub(crate) struct Refusal {
     message: String,
-    pub(super) risks: Vec<Risk>,
+    pub(crate) risks: Vec<Risk>,
 }
 
 impl ConsentArgs {
-    pub(super) fn accepted(&self) -> BTreeSet<RiskId> {
+    pub(crate) fn accepted(&self) -> BTreeSet<RiskId> {
         self.accept.iter().cloned().collect()
     }
 
     /// Adds the risks that the user has accepted in answer to a question.
-    pub(super) fn extend(&mut self, accepted: BTreeSet<RiskId>) {
+    pub(crate) fn extend(&mut self, accepted: BTreeSet<RiskId>) {
         self.accept.extend(accepted);
     }
 
     /// Adds the open `risks` to `accepted`, or fails if the user does not agree. Without a terminal, the error has
     /// `command` with the options that accept them.
-    pub(super) async fn obtain(
+    pub(crate) async fn obtain(
         &self,
         risks: &[Risk],
         accepted: &mut BTreeSet<RiskId>,
@@ -74,7 +74,7 @@ impl ConsentArgs {
 }
 
 /// Prints the risks of a plan or of a new release.
-pub(super) fn print(risks: &[Risk]) {
+pub(crate) fn print(risks: &[Risk]) {
     let (open, others): (Vec<&Risk>, Vec<&Risk>) = risks.iter().partition(|risk| risk.prevents_release());
     for risk in others {
         let label = if risk.state == RiskState::Accepted { "accepted risk:" } else { "warning:" };
@@ -87,7 +87,7 @@ pub(super) fn print(risks: &[Risk]) {
 }
 
 /// Returns the command line of this process.
-pub(super) fn own_command() -> String {
+pub(crate) fn own_command() -> String {
     let words = std::env::args_os().skip(1).map(|word| quote(&word.to_string_lossy()));
     Vec::from_iter(std::iter::once("skep".to_owned()).chain(words)).join(" ")
 }

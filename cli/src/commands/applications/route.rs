@@ -8,8 +8,8 @@ use skep_api_types::route::{
     LoggedRequest, PauseRequest, RouteCa, RouteCertificateState, RouteList, RouteLogLine, RouteStatus,
 };
 
-use super::logs::{LineFilter, to_timestamp};
 use crate::client::{Client, escape};
+use crate::commands::logs::{LineFilter, to_timestamp};
 use crate::local_files::read_text;
 use crate::output::{OutputArg, escape_controls, format_time, print_line, print_note, print_prose, print_warning};
 use crate::progress::for_each_object;

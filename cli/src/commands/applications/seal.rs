@@ -10,8 +10,8 @@ use skep_compose::environment::{has_sealed_value, parse_file};
 use skep_compose::host::FileReader as _;
 use skep_model::SecretBytes;
 
-use super::selection::ApplicationArg;
 use crate::client::Client;
+use crate::commands::selection::ApplicationArg;
 use crate::confirmation::confirm;
 use crate::converge::release::application_path;
 use crate::local_files::{LocalFiles, read_text};
@@ -52,7 +52,7 @@ pub(crate) struct RotateKeyArgs {
     yes: bool,
 }
 
-pub(super) async fn rotate_key(client: &Client, RotateKeyArgs { finish, yes }: RotateKeyArgs) -> anyhow::Result<()> {
+pub(crate) async fn rotate_key(client: &Client, RotateKeyArgs { finish, yes }: RotateKeyArgs) -> anyhow::Result<()> {
     confirm(yes || !finish, "Values that still have the previous key can then be neither deployed nor sealed again.")?;
     client.update("/skep/v1/sealing-key", &SealingKeyRequest { finish }).await?;
     print_prose(if finish {
@@ -64,7 +64,7 @@ pub(super) async fn rotate_key(client: &Client, RotateKeyArgs { finish, yes }: R
     })
 }
 
-pub(super) async fn run(client: &Client, args: SealArgs) -> anyhow::Result<()> {
+pub(crate) async fn run(client: &Client, args: SealArgs) -> anyhow::Result<()> {
     let name = args.application.name()?;
     let seal = async |values: Vec<Vec<u8>>| {
         let values = values.into_iter().map(SecretBytes::new).collect();

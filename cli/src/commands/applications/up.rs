@@ -1,6 +1,6 @@
 //! `skep up`, `skep plan` and `skep down`: an application from a Compose file, as with `docker compose`.
 
-pub(super) mod addresses;
+pub(crate) mod addresses;
 mod watch;
 
 use std::collections::BTreeSet;
@@ -17,18 +17,18 @@ use skep_model::risk::Risk;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use watch::WatchedFiles;
 
-pub(super) use self::addresses::await_certificates;
-use super::deployment::new_volumes::{AnswerArgs, project_id};
-use super::deployment::{self, Options, Rehearse, Style, removal};
-use super::init::ensure_cluster;
-use super::releases::{ValuesArg, print_changes};
-use super::report::ReportArg;
-use super::risks::ConsentArgs;
-use super::selection::ProjectSelectionArgs;
-use super::volume::copies::managed_volumes;
-use super::volume::removal::remove_copies;
-use super::volume::trash::TrashWatch;
+pub(crate) use self::addresses::await_certificates;
 use crate::client::Client;
+use crate::commands::deployment::new_volumes::{AnswerArgs, project_id};
+use crate::commands::deployment::{self, Options, Rehearse, Style, removal};
+use crate::commands::init::ensure_cluster;
+use crate::commands::releases::{ValuesArg, print_changes};
+use crate::commands::report::ReportArg;
+use crate::commands::risks::ConsentArgs;
+use crate::commands::selection::ProjectSelectionArgs;
+use crate::commands::volume::copies::managed_volumes;
+use crate::commands::volume::removal::remove_copies;
+use crate::commands::volume::trash::TrashWatch;
 use crate::confirmation::confirm;
 use crate::converge::preparation::{self, NotDeployed};
 use crate::converge::release::{self, RolloutArgs, WaitOutcome, application_path, short_name};
@@ -88,7 +88,7 @@ pub(crate) struct DeployArgs {
     #[command(flatten)]
     values: ValuesArg,
     #[command(flatten)]
-    pub(super) report: ReportArg,
+    pub(crate) report: ReportArg,
 }
 
 impl DeployArgs {
@@ -250,7 +250,7 @@ async fn run(
 }
 
 /// Builds the images of a preview that the cluster has created, and sends its deployment.
-pub(super) async fn submit_preview(
+pub(crate) async fn submit_preview(
     client: &Client,
     mut project: ComposeProject,
     rollout: RolloutOptions,
@@ -271,7 +271,7 @@ pub(crate) struct FromFilesArgs {
     pub(crate) select: ProjectSelectionArgs,
     /// Use the service as the Compose files describe it, even if it is deployed, and build its image
     #[arg(long)]
-    pub(super) build: bool,
+    pub(crate) build: bool,
     /// Create a new volume empty, even if it seems to replace one with data
     #[arg(long)]
     new_volumes: bool,
@@ -281,7 +281,7 @@ pub(crate) struct FromFilesArgs {
 
 impl FromFilesArgs {
     /// Returns the project with only the service `key`, even if its profile is not enabled, and the options to deploy it.
-    pub(super) fn read(&self, key: &str) -> anyhow::Result<(ComposeProject, Options)> {
+    pub(crate) fn read(&self, key: &str) -> anyhow::Result<(ComposeProject, Options)> {
         // This refuses the name of an environment, which would get the values of the main application.
         self.select.context()?;
         let args = DeployArgs {
@@ -323,7 +323,7 @@ async fn submit(
 }
 
 /// Waits for the release in `report`. Prints the addresses if it succeeds.
-pub(super) async fn await_release(
+pub(crate) async fn await_release(
     client: &Client,
     rollout: &RolloutArgs,
     interrupts: &mut Signal,
@@ -344,7 +344,7 @@ pub(super) async fn await_release(
 /// Prints the published ports that cannot be reached, although their services work.
 async fn print_closed_ports(client: &Client, application: &str) -> anyhow::Result<()> {
     // The release has succeeded, even if the cluster cannot answer now.
-    let mut problems = super::why::fetch(client, application).await.unwrap_or_default();
+    let mut problems = crate::commands::why::fetch(client, application).await.unwrap_or_default();
     problems.retain(|problem| problem.key.kind == ProblemKind::Ports);
     crate::output::problems::print_list(&problems)
 }

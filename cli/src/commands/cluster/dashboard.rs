@@ -47,9 +47,9 @@ pub(crate) async fn run(client: &Client, args: DashboardArgs) -> anyhow::Result<
     }
     if let Some(text) = args.route {
         let options = if text.contains('=') { text } else { format!("host={text}") };
-        let route = super::service::routes::parse(&format!("{options},port={DASHBOARD_PORT}"))?;
+        let route = crate::commands::service::routes::parse(&format!("{options},port={DASHBOARD_PORT}"))?;
         client.put(ROUTE_PATH, &DashboardRouteBody { route: route.clone() }).await?;
-        super::up::await_certificates(client, |found| found.host == route.host).await?;
+        crate::commands::up::await_certificates(client, |found| found.host == route.host).await?;
         let scheme = if route.http_only { "http" } else { "https" };
         let link = offer_link(client, scheme, &route.host).await?;
         print_line("Others log in with the token from 'skep user add'.")?;

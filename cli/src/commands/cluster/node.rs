@@ -2,7 +2,7 @@
 
 pub(crate) mod add;
 mod drain;
-pub(super) mod reboot;
+pub(crate) mod reboot;
 mod remove;
 mod roles;
 
@@ -18,9 +18,9 @@ use skep_api_types::system::Info;
 use skep_model::operation::OperationKind;
 use skep_model::{Availability, NodeRole, NodeSpec, escape};
 
-use super::service::{TaskListArgs, print_tasks};
-use super::values::{parse_enum, replace, to_map};
 use crate::client::Client;
+use crate::commands::service::{TaskListArgs, print_tasks};
+use crate::commands::values::{parse_enum, replace, to_map};
 use crate::operations;
 use crate::output::{FormatArg, ListArgs, capitalize, escape_controls, print_line, print_note, print_prose};
 
@@ -169,7 +169,7 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> anyhow::Result
             if !public_address.is_empty() {
                 let path = format!("/skep/v1/nodes/{}/public-addresses", resolve(client, &node).await?);
                 client.update(&path, &PublicAddressesRequest { addresses }).await?;
-                super::dns::warn_of_nodes_without_address(client).await?;
+                crate::commands::dns::warn_of_nodes_without_address(client).await?;
             }
             if role == Some(NodeRole::Worker) {
                 print_note(FORMER_MANAGER_HINT);

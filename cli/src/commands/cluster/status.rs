@@ -15,9 +15,9 @@ use skep_model::port::{PortRange, service_ranges};
 use skep_model::route::Route;
 use skep_model::{Availability, TaskState};
 
-use super::selection::ApplicationArg;
-use super::volume::copies::{VOLUMES_PATH, node_names};
 use crate::client::{Client, escape, is_forbidden, is_not_found};
+use crate::commands::selection::ApplicationArg;
+use crate::commands::volume::copies::{VOLUMES_PATH, node_names};
 use crate::converge::release::application_path;
 use crate::output::{OutputArg, escape_controls, format_time, print_aligned, print_line, print_prose, time_since};
 
@@ -73,7 +73,7 @@ impl Status {
         };
         let explanation = explanation(client, application).await?;
         let services = services(client, application).await?;
-        let repositories = super::git::visible(client, application).await?;
+        let repositories = crate::commands::git::visible(client, application).await?;
         Ok(Self {
             explanation,
             nodes: client.get("/nodes").await?,
@@ -164,7 +164,7 @@ async fn print_cluster(client: &Client, info: &Info, application: Option<&str>) 
         Some(totals) => print_totals(totals)?,
         None => print_tables(client, &info.swarm.node_id, application).await?,
     }
-    super::git::print_summary(client, application).await?;
+    crate::commands::git::print_summary(client, application).await?;
     if let Some(survival) = survival {
         print_line("")?;
         print_prose(&escape_controls(&survival))?;
@@ -174,7 +174,7 @@ async fn print_cluster(client: &Client, info: &Info, application: Option<&str>) 
     if rest > 0 {
         print_line(&format!("- and {rest} more: 'skep why' shows all"))?;
     }
-    super::why::print_notes(&notes)?;
+    crate::commands::why::print_notes(&notes)?;
     Ok(problems.len() + rest)
 }
 

@@ -14,8 +14,8 @@ use skep_model::ClusterVersion;
 use skep_model::reboot::PREVIOUS;
 
 use self::history::History;
-use super::node::reboot::{self, REBOOTS_PATH};
 use crate::client::Client;
+use crate::commands::node::reboot::{self, REBOOTS_PATH};
 use crate::install::{Architecture, Binaries, BinaryArgs, StagedBinary, reported_id};
 use crate::output::print_line;
 use crate::remote::RootShell;

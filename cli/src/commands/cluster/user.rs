@@ -8,10 +8,10 @@ use skep_api_types::team::{AuditEntry, AuditLog, Credential, User};
 use skep_model::Timestamp;
 use skep_model::user::{Role, UserSpec};
 
-use super::logs::to_timestamp;
-use super::selection::ApplicationArg;
-use super::values::lifetime;
 use crate::client::{Client, escape};
+use crate::commands::logs::to_timestamp;
+use crate::commands::selection::ApplicationArg;
+use crate::commands::values::lifetime;
 use crate::output::{CollectedErrors, OutputArg, escape_controls, natural_key, print_line, print_note, print_warning};
 
 const USERS_PATH: &str = "/skep/v1/users";
@@ -79,7 +79,7 @@ pub(crate) async fn run(client: &Client, command: UserCommand) -> anyhow::Result
                 previews_only,
             };
             let Credential { token } = client.post_json(USERS_PATH, &spec).await?;
-            for app in super::app::list(client).await.unwrap_or_default() {
+            for app in crate::commands::app::list(client).await.unwrap_or_default() {
                 if app.is_trusted && app.deployers.contains(&spec.name) {
                     let reason = app.reason.unwrap_or_else(|| "an admin has asked for that".to_owned());
                     print_warning(format!("{} can only look at {}, which is trusted: {reason}", spec.name, app.name));

@@ -165,7 +165,7 @@ async fn manage(client: &Client, hosts: &[String], is_confirmed: bool) -> anyhow
 }
 
 /// Names the nodes that stay out of the records, because others have a public address and they have none.
-pub(super) async fn warn_of_nodes_without_address(client: &Client) -> anyhow::Result<()> {
+pub(crate) async fn warn_of_nodes_without_address(client: &Client) -> anyhow::Result<()> {
     let status: DnsStatus = client.get(DNS_PATH).await?;
     let left_out = status.node_addresses.iter().filter(|(_, addresses)| addresses.is_empty());
     let names = skep_model::list::shortened(left_out.map(|(node, _)| escape_controls(node))).join(", ");

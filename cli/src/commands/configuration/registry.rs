@@ -6,8 +6,8 @@ use serde::Serialize;
 use skep_api_types::registry::{Login, LoginRequest};
 use skep_model::SecretBytes;
 
-use super::selection::ApplicationArg;
 use crate::client::Client;
+use crate::commands::selection::ApplicationArg;
 use crate::local_files::read_text;
 use crate::output::{OutputArg, escape_controls, print_prose, print_warning};
 

@@ -9,8 +9,8 @@ use std::fmt::Display;
 use serde::Serialize;
 use skep_api_types::swarm::Swarm;
 
-use super::swarm::show_unlock_key;
 use crate::client::Client;
+use crate::commands::swarm::show_unlock_key;
 use crate::output::{OutputArg, escape_controls, print_note};
 
 #[derive(clap::Args)]

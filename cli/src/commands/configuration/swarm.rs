@@ -1,6 +1,6 @@
 //! `skep swarm …`
 
-pub(super) mod ca;
+pub(crate) mod ca;
 
 use std::io::{BufRead as _, IsTerminal as _, Read as _};
 use std::time::Duration;
@@ -12,8 +12,8 @@ use skep_api_types::system::Info;
 use skep_api_types::team::{Credential, JoinTokenRequest};
 use skep_model::units::Nanos;
 
-use super::values::{fields, lifetime, nanos};
 use crate::client::Client;
+use crate::commands::values::{fields, lifetime, nanos};
 use crate::output::{FormatArg, print_line, print_note, print_prose, print_warning};
 use crate::watcher::Watcher;
 
@@ -155,14 +155,14 @@ pub(crate) struct SwarmSettingsArgs {
 }
 
 /// Changes a setting if the user has given a value.
-pub(super) fn set<T>(setting: &mut Option<T>, given: Option<T>) {
+pub(crate) fn set<T>(setting: &mut Option<T>, given: Option<T>) {
     if given.is_some() {
         *setting = given;
     }
 }
 
 impl SwarmSettingsArgs {
-    pub(super) fn apply(&self, spec: &mut SwarmSpec) -> anyhow::Result<()> {
+    pub(crate) fn apply(&self, spec: &mut SwarmSpec) -> anyhow::Result<()> {
         set(&mut spec.ca_config.node_cert_expiry, nanos(self.cert_expiry.as_ref())?);
         set(&mut spec.dispatcher.heartbeat_period, nanos(self.dispatcher_heartbeat.as_ref())?);
         set(&mut spec.orchestration.task_history_retention_limit, self.task_history_limit);
@@ -221,7 +221,7 @@ pub(crate) async fn run(client: &Client, command: SwarmCommand) -> anyhow::Resul
             let info: Info = client.get("/info").await?;
             let role = if info.swarm.control_available { "manager" } else { "worker" };
             print_line(&format!("This node joined a swarm as a {role}."))?;
-            super::init::explain_ports(&info)
+            crate::commands::init::explain_ports(&info)
         }
         SwarmCommand::Leave { force } => {
             client.post(&format!("/swarm/leave?force={force}")).await?;
@@ -288,7 +288,7 @@ async fn init(client: &Client, request: &InitRequest) -> anyhow::Result<()> {
     print_prose(&format!("Swarm initialized: current node ({node}) is now a manager.\n"))?;
     show_token(client, "worker", false).await?;
     let after: Info = client.get("/info").await?;
-    let Some(before) = before_recovery else { return super::init::explain_ports(&after) };
+    let Some(before) = before_recovery else { return crate::commands::init::explain_ports(&after) };
     let new_warnings = after.warnings.iter().filter(|warning| !before.warnings.contains(warning));
     new_warnings.for_each(print_note);
     // An inactive node can still have data, if a backup was restored while the daemon was running.
@@ -354,7 +354,7 @@ async fn unlock_key(client: &Client, rotate: bool, quiet: bool) -> anyhow::Resul
     show_unlock_key(client, quiet).await
 }
 
-pub(super) async fn show_unlock_key(client: &Client, quiet: bool) -> anyhow::Result<()> {
+pub(crate) async fn show_unlock_key(client: &Client, quiet: bool) -> anyhow::Result<()> {
     let UnlockKey { unlock_key: key } = client.get("/swarm/unlockkey").await?;
     anyhow::ensure!(!key.is_empty(), "no unlock key is set: autolock is not enabled");
     if quiet {
@@ -373,7 +373,7 @@ async fn show_token(client: &Client, role: &str, quiet: bool) -> anyhow::Result<
 }
 
 /// Creates a join token that expires, by default after an hour.
-pub(super) async fn temporary_token(
+pub(crate) async fn temporary_token(
     client: &Client,
     role: &str,
     lifetime: Option<Duration>,

@@ -14,15 +14,15 @@ use skep_api_types::managed_volume::ManagedVolume;
 use skep_api_types::volume_operation::VolumeOperation;
 use skep_model::managed_volume::CopyState;
 
-use super::volume::bind_mounts;
-use super::volume::copies::managed_volumes;
 use crate::client::{Client, read_json};
+use crate::commands::volume::bind_mounts;
+use crate::commands::volume::copies::managed_volumes;
 use crate::confirmation::confirm;
 use crate::operations::{self, format_duration, print_escaped};
 use crate::output::{OutputArg, bytes, escape_controls, format_time, print_line, print_note, print_warning};
 use crate::watcher::DetachArg;
 
-pub(super) const BACKUPS_PATH: &str = "/skep/v1/backups";
+pub(crate) const BACKUPS_PATH: &str = "/skep/v1/backups";
 /// The text in place of a volume's name for a backup of the cluster's state.
 const CLUSTER_STATE: &str = "(cluster)";
 
@@ -131,7 +131,7 @@ async fn init(client: &Client, request: &TargetRequest) -> anyhow::Result<()> {
 }
 
 /// Says whether the cluster is a drill, and names the other clusters that have backups in the target.
-pub(super) fn print_state(list: &BackupList) {
+pub(crate) fn print_state(list: &BackupList) {
     if list.is_drill {
         print_note("This cluster is a drill. It makes no backups until 'skep recover --take-over'.");
     }
@@ -174,7 +174,7 @@ async fn print_key(client: &Client) -> anyhow::Result<()> {
 }
 
 /// Starts `verify`, `prune` or `refresh`, and returns its operation once it has succeeded.
-pub(super) async fn maintain(client: &Client, wait: DetachArg, action: &str) -> anyhow::Result<Vec<VolumeOperation>> {
+pub(crate) async fn maintain(client: &Client, wait: DetachArg, action: &str) -> anyhow::Result<Vec<VolumeOperation>> {
     let started = read_json(client.send(Method::POST, &format!("{BACKUPS_PATH}/{action}")).await?).await?;
     let ended = wait.watch(client, &started).await?;
     operations::check(&ended).map(|()| ended)

@@ -1,6 +1,6 @@
 //! `skep restore`: lists the backups and copies of volumes, and restores the selected copy.
 
-pub(super) mod backups;
+pub(crate) mod backups;
 mod copies;
 mod sources;
 
@@ -15,10 +15,10 @@ use skep_api_types::managed_volume::RecoverRequest;
 use skep_api_types::system::Info;
 
 use self::sources::{Source, SourceKind};
-use super::backup::{BACKUPS_PATH, print_state};
-use super::selection::ApplicationArg;
-use super::volume::copies::managed_volumes;
 use crate::client::Client;
+use crate::commands::backup::{BACKUPS_PATH, print_state};
+use crate::commands::selection::ApplicationArg;
+use crate::commands::volume::copies::managed_volumes;
 use crate::confirmation::ask;
 use crate::output::{OutputArg, escape_controls, print_note, print_warning};
 use crate::watcher::DetachArg;

@@ -9,8 +9,8 @@ use skep_model::SecretBytes;
 use skep_model::alert::AlertFormat;
 use skep_model::units::describe_duration;
 
-use super::values::nanos;
 use crate::client::{Client, escape};
+use crate::commands::values::nanos;
 use crate::output::{CollectedErrors, OutputArg, escape_controls, natural_key, print_line, print_prose};
 
 const ALERTS_PATH: &str = "/skep/v1/alerts";

@@ -3,9 +3,9 @@
 use skep_api_types::monitoring::History;
 use skep_model::history::{EventKind, HistoryEvent};
 
-use super::logs::to_timestamp;
-use super::selection::ApplicationArg;
 use crate::client::{Client, escape};
+use crate::commands::logs::to_timestamp;
+use crate::commands::selection::ApplicationArg;
 use crate::output::{
     OutputArg, Tone, escape_controls, format_time, hang, print_line, print_note, print_warning, terminal_width,
 };

@@ -6,8 +6,8 @@ use hyper::Method;
 use skep_api_types::commands::TaskLogLine;
 use skep_api_types::container::Container;
 
-use super::selection::ApplicationArg;
 use crate::client::{Client, escape};
+use crate::commands::selection::ApplicationArg;
 use crate::commands::values::duration;
 use crate::names::{Names, Target, full_name};
 use crate::output::log_text::only_colours;

@@ -3,8 +3,8 @@
 use skep_api_types::monitoring::Explanation;
 use skep_model::problem::Problem;
 
-use super::selection::ApplicationArg;
 use crate::client::{Client, escape};
+use crate::commands::selection::ApplicationArg;
 use crate::output::problems::{body, wrapped};
 use crate::output::{OutputArg, Tone, capitalize, escape_controls, print_line};
 

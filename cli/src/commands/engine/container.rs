@@ -14,18 +14,18 @@ use skep_api_types::container::{
 use skep_api_types::service::Service;
 use skep_model::port::PublishMode;
 
-use super::exec::{ExecArgs, exec};
-use super::files::{self, CommitArgs, CopyArgs};
-use super::image::pull_for_run;
-use super::inspect::{InspectArgs, inspect};
-use super::logs::LogsArgs;
-use super::prune::{self, PruneArgs};
-use super::run::{ContainerCreateArgs, ResourceLimitArgs, create_request, restart_policy};
-use super::selection::ApplicationArg;
-use super::service::state::{self, Verb};
-use super::stats::StatsArgs;
-use super::system::PsArgs;
 use crate::client::{Client, escape, is_not_found, read_json};
+use crate::commands::exec::{ExecArgs, exec};
+use crate::commands::files::{self, CommitArgs, CopyArgs};
+use crate::commands::image::pull_for_run;
+use crate::commands::inspect::{InspectArgs, inspect};
+use crate::commands::logs::LogsArgs;
+use crate::commands::prune::{self, PruneArgs};
+use crate::commands::run::{ContainerCreateArgs, ResourceLimitArgs, create_request, restart_policy};
+use crate::commands::selection::ApplicationArg;
+use crate::commands::service::state::{self, Verb};
+use crate::commands::stats::StatsArgs;
+use crate::commands::system::PsArgs;
 use crate::local_files::open_sources;
 use crate::names::{Names, Target};
 use crate::output::{CollectedErrors, print_error, print_line, print_note, print_warning, socket};
@@ -273,8 +273,8 @@ pub(crate) async fn run(client: &Client, command: ContainerCommand) -> anyhow::R
         ContainerCommand::Wait(names) => wait(client, &names).await,
         ContainerCommand::Top { container, options } => top(client, &container, &options.join(" ")).await,
         ContainerCommand::Port { container, port: only } => port(client, &container, only.as_deref()).await,
-        ContainerCommand::Logs(args) => super::logs::logs(client, args).await,
-        ContainerCommand::Stats(args) => super::stats::stats(client, &args).await,
+        ContainerCommand::Logs(args) => crate::commands::logs::logs(client, args).await,
+        ContainerCommand::Stats(args) => crate::commands::stats::stats(client, &args).await,
         ContainerCommand::Cp(args) => files::copy(client, &args).await,
         ContainerCommand::Diff { container } => files::diff(client, &container).await,
         ContainerCommand::Export { output, name } => files::export(client, &name, output.as_deref()).await,
@@ -286,7 +286,7 @@ pub(crate) async fn run(client: &Client, command: ContainerCommand) -> anyhow::R
 pub(crate) async fn run_group(client: &Client, command: ContainerSubcommand) -> anyhow::Result<ExitCode> {
     let done = match command {
         ContainerSubcommand::Shared(command) => return run(client, command).await,
-        ContainerSubcommand::Ls(args) => super::system::ps(client, args).await,
+        ContainerSubcommand::Ls(args) => crate::commands::system::ps(client, args).await,
         ContainerSubcommand::Inspect(args) => inspect(client, &args, Some("container"), "").await,
         ContainerSubcommand::Prune(args) => prune::run(client, prune::PruneKind::Containers, &args).await,
     };
@@ -645,7 +645,7 @@ async fn top(client: &Client, container: &str, options: &str) -> anyhow::Result<
 
 async fn port(client: &Client, container: &str, only: Option<&str>) -> anyhow::Result<()> {
     let ports = published_ports(client, &Names::new(client).resolve(container).await?).await?;
-    let only = only.map(super::run::with_protocol);
+    let only = only.map(crate::commands::run::with_protocol);
     let mut shown = false;
     for (port, bindings) in &ports {
         if only.as_ref().is_some_and(|only| only != port) {

@@ -5,10 +5,10 @@ use std::process::ExitCode;
 use skep_api_types::Created;
 use skep_api_types::exec::{Exec, ExecConfig, ExecStart};
 
-use super::command_line::CommandLine;
-use super::selection::ApplicationArg;
-use super::values::{environment, file_lines};
 use crate::client::{Client, escape};
+use crate::commands::command_line::CommandLine;
+use crate::commands::selection::ApplicationArg;
+use crate::commands::values::{environment, file_lines};
 use crate::names::Target;
 use crate::streams::{AttachedStreams, exit_code, has_terminal};
 
@@ -54,11 +54,11 @@ pub(crate) struct ExecArgs {
     line: CommandLine,
 }
 
-pub(super) async fn exec(client: &Client, mut args: ExecArgs) -> anyhow::Result<ExitCode> {
+pub(crate) async fn exec(client: &Client, mut args: ExecArgs) -> anyhow::Result<ExitCode> {
     anyhow::ensure!(!args.line.command.is_empty(), "specify the command to run in container {}", args.line.name);
     let target = args.application.resolver(client)?.resolve(&args.line.name).await?;
     if matches!(target, Target::Service(_)) {
-        super::selection::check_variables(&args.env, "exec")?;
+        crate::commands::selection::check_variables(&args.env, "exec")?;
     }
     if matches!(target, Target::Service(_)) && !(args.interactive || args.tty || args.detach) {
         // These are the defaults of `docker compose exec`.

@@ -11,8 +11,8 @@ use hyper::Method;
 use skep_api_types::Created;
 use skep_api_types::container::{FilesystemChange, PathStat};
 
-use super::selection::ApplicationArg;
 use crate::client::{Client, escape, read_json};
+use crate::commands::selection::ApplicationArg;
 use crate::names::Names;
 use crate::output::{print_line, print_note};
 use crate::pipes::{Body, read_body_with, streamed_body, write_body, write_to};

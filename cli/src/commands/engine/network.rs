@@ -9,9 +9,9 @@ use skep_api_types::network::{
     ConfigReference, ConnectRequest, CreateResponse, DisconnectRequest, Ipam, IpamConfig, Network, NetworkCreate,
 };
 
-use super::prune::{self, PruneArgs};
-use super::values::to_map;
 use crate::client::{Client, escape, is_not_found};
+use crate::commands::prune::{self, PruneArgs};
+use crate::commands::values::to_map;
 use crate::names::Names;
 use crate::output::{CollectedErrors, FormatArg, ListArgs, OutputArg, print_line, short_id};
 

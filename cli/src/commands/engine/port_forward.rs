@@ -9,8 +9,8 @@ use hyper_util::rt::TokioIo;
 use skep_api_types::Empty;
 use tokio::net::{TcpListener, TcpStream};
 
-use super::selection::ApplicationArg;
 use crate::client::{Client, escape};
+use crate::commands::selection::ApplicationArg;
 use crate::names::Names;
 use crate::output::{print_error, print_line};
 

@@ -11,11 +11,11 @@ use skep_api_types::container::{
 };
 use skep_model::container::Ulimit;
 
-use super::command_line::CommandLine;
-use super::values::{
+use crate::client::escape;
+use crate::commands::command_line::CommandLine;
+use crate::commands::values::{
     HealthArgs, environment, file_lines, mount, optional_size, parse_network, replace, size, size_or_unlimited, to_map,
 };
-use crate::client::escape;
 use crate::streams::AttachedStreams;
 
 #[derive(clap::Args)]

@@ -13,10 +13,10 @@ use skep_api_types::volume::Volume;
 use skep_model::port::{PortRange, ranges};
 use tokio::io::AsyncWriteExt as _;
 
-use super::prune::PruneSystemArgs;
-use super::service::without_digest;
 use crate::client::{Client, escape};
 use crate::commands::logs::to_timestamp;
+use crate::commands::prune::PruneSystemArgs;
+use crate::commands::service::without_digest;
 use crate::credentials::{DockerCliConfig, registry_key};
 use crate::output::{
     Filters, FormatArg, ListArgs, age, bytes, print_aligned, print_line, print_note, short_id, socket,
@@ -184,10 +184,10 @@ pub(crate) async fn ps(client: &Client, args: PsArgs) -> anyhow::Result<()> {
 
 pub(crate) async fn run(client: &Client, command: SystemCommand) -> anyhow::Result<()> {
     match command {
-        SystemCommand::Info(format) => super::info::info(client, format).await,
+        SystemCommand::Info(format) => crate::commands::info::info(client, format).await,
         SystemCommand::Events(args) => events(client, &args).await,
         SystemCommand::Df { verbose, format } => df(client, verbose, &format).await,
-        SystemCommand::Prune(args) => super::prune::run_system(client, &args).await,
+        SystemCommand::Prune(args) => crate::commands::prune::run_system(client, &args).await,
         SystemCommand::DialStdio => dial_stdio(client).await,
     }
 }

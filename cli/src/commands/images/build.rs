@@ -1,8 +1,8 @@
 //! `skep build`
 
 mod agents;
-pub(super) mod compact_progress;
-pub(super) mod inputs;
+pub(crate) mod compact_progress;
+pub(crate) mod inputs;
 mod outputs;
 
 use std::collections::BTreeMap;
@@ -22,9 +22,9 @@ use skep_model::container::Ulimit;
 use self::agents::ForwardedAgents;
 use self::inputs::LocalInputs;
 use self::outputs::BuildOutput;
-use super::prune::{self, PruneArgs};
-use super::values::{size, size_or_unlimited};
 use crate::client::{Client, escape};
+use crate::commands::prune::{self, PruneArgs};
+use crate::commands::values::{size, size_or_unlimited};
 use crate::credentials::DockerCliConfig;
 use crate::file_tree::plain_header;
 use crate::pipes::{Body, full_body};
@@ -60,7 +60,7 @@ pub(crate) struct BuildArgs {
     no_cache: bool,
     /// Always attempt to pull a newer version of the base images
     #[arg(long)]
-    pub(super) pull: bool,
+    pub(crate) pull: bool,
     /// Suppress the build output and print image ID on success
     #[arg(short, long)]
     quiet: bool,
@@ -90,13 +90,13 @@ pub(crate) struct BuildArgs {
     secrets: Vec<String>,
     /// Further secrets, from a Compose file.
     #[arg(skip)]
-    pub(super) secret_values: Vec<BuildSecret>,
+    pub(crate) secret_values: Vec<BuildSecret>,
     /// The rule for the files in the contexts, from a Compose file.
     #[arg(skip)]
-    pub(super) value_files: ValueFiles,
+    pub(crate) value_files: ValueFiles,
     /// The application for which `skep up` builds the image.
     #[arg(skip)]
-    pub(super) application: String,
+    pub(crate) application: String,
     /// Only use the layers of this image as build cache (repeatable)
     #[arg(long, value_name = "IMAGE")]
     cache_from: Vec<String>,
@@ -281,7 +281,7 @@ async fn build_image(
 
 /// The files that a build has read.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum FilesRead {
+pub(crate) enum FilesRead {
     /// Only those that the Dockerfile names, and that [`LocalInputs::hash`] covers.
     Predicted,
     /// Also others, for example for the ONBUILD instructions of a base image.
@@ -310,7 +310,7 @@ async fn send_with_sources(
 }
 
 /// Builds through Skep's own route, and passes each progress message to `show`.
-pub(super) async fn build_with_inputs(
+pub(crate) async fn build_with_inputs(
     client: &Client,
     args: &BuildArgs,
     inputs: LocalInputs,

@@ -11,10 +11,10 @@ use skep_api_types::Empty;
 use skep_api_types::image::{DeletedItem, HistoryItem, ImageSummary};
 use skep_image_spec::name::with_default_tag;
 
-use super::build::{BuildArgs, build};
-use super::inspect::{InspectArgs, inspect};
-use super::prune::{self, PruneAllArgs};
 use crate::client::{Client, escape, read_json};
+use crate::commands::build::{BuildArgs, build};
+use crate::commands::inspect::{InspectArgs, inspect};
+use crate::commands::prune::{self, PruneAllArgs};
 use crate::credentials::DockerCliConfig;
 use crate::output::{CollectedErrors, ListArgs, age, print_line, print_note, short_id};
 use crate::pipes::{Body, full_body, streamed_body, write_to};

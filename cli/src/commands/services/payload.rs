@@ -14,8 +14,8 @@ use skep_model::SecretBytes;
 use skep_model::container::Driver;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::selection::ApplicationArg;
 use crate::client::{Client, escape};
+use crate::commands::selection::ApplicationArg;
 use crate::commands::values::to_map;
 use crate::converge::release::{self, RolloutArgs, application_path, origin};
 use crate::local_files::LocalFiles;
@@ -35,9 +35,9 @@ pub(crate) enum SecretCommand {
     /// Replace the value of a secret, and update the services that use it
     Rotate(RotateArgs),
     /// Encrypt a value or an env file for one application, so that you can commit it
-    Seal(super::seal::SealArgs),
+    Seal(crate::commands::seal::SealArgs),
     /// Replace the cluster's key for sealed values
-    RotateKey(super::seal::RotateKeyArgs),
+    RotateKey(crate::commands::seal::RotateKeyArgs),
     /// Remove one or more secrets
     Rm(RemoveArgs),
 }
@@ -113,8 +113,8 @@ pub(crate) async fn run_secret(client: &Client, command: SecretCommand) -> anyho
         SecretCommand::Ls(args) => list(client, "secrets", &args).await,
         SecretCommand::Inspect(args) => inspect(client, "secrets", args).await,
         SecretCommand::Rotate(args) => rotate(client, "secret", args).await,
-        SecretCommand::RotateKey(args) => super::seal::rotate_key(client, args).await,
-        SecretCommand::Seal(args) => super::seal::run(client, args).await,
+        SecretCommand::RotateKey(args) => crate::commands::seal::rotate_key(client, args).await,
+        SecretCommand::Seal(args) => crate::commands::seal::run(client, args).await,
         SecretCommand::Rm(args) => remove(client, "secrets", args).await,
     }
 }

@@ -4,10 +4,10 @@ mod capabilities;
 mod one_off;
 mod ports;
 mod removals;
-pub(super) mod routes;
-pub(super) mod schedule;
+pub(crate) mod routes;
+pub(crate) mod schedule;
 mod spec;
-pub(super) mod state;
+pub(crate) mod state;
 mod update;
 
 use std::cmp::Reverse;
@@ -253,11 +253,11 @@ impl<'a> From<&'a Service> for ServiceRow<'a> {
     }
 }
 
-pub(super) fn without_digest(image: &str) -> &str {
+pub(crate) fn without_digest(image: &str) -> &str {
     image.split('@').next().unwrap_or(image)
 }
 
-pub(super) async fn list(client: &Client, filters: &Filters, args: &ListArgs) -> anyhow::Result<()> {
+pub(crate) async fn list(client: &Client, filters: &Filters, args: &ListArgs) -> anyhow::Result<()> {
     let services: Vec<Service> = client.get_large(&format!("/services?status=true&{}", filters.query())).await?;
     let rows: Vec<ServiceRow<'_>> = services.iter().map(ServiceRow::from).collect();
     let columns = [
@@ -281,7 +281,7 @@ pub(crate) struct TaskListArgs {
     #[arg(long)]
     no_resolve: bool,
     #[command(flatten)]
-    pub(super) list: ListArgs,
+    pub(crate) list: ListArgs,
 }
 
 /// A table row of `skep service ps`.
@@ -331,7 +331,7 @@ impl TaskRow {
 }
 
 /// Prints a table of tasks, grouped by slot with the newest task first.
-pub(super) async fn print_tasks(client: &Client, filters: &Filters, args: &TaskListArgs) -> anyhow::Result<()> {
+pub(crate) async fn print_tasks(client: &Client, filters: &Filters, args: &TaskListArgs) -> anyhow::Result<()> {
     let &TaskListArgs { no_trunc, no_resolve, ref list } = args;
     let mut tasks: Vec<Task> = client.get(&format!("/tasks?{}", filters.query())).await?;
     let services: Vec<Service> = client.get("/services").await?;
@@ -374,7 +374,7 @@ pub(super) async fn print_tasks(client: &Client, filters: &Filters, args: &TaskL
     list.print(&columns, &shown)
 }
 
-pub(super) async fn logs(
+pub(crate) async fn logs(
     client: &Client,
     options: &LogOptions,
     prefix_args: &LogPrefixArgs,
@@ -411,14 +411,14 @@ pub(super) async fn logs(
 }
 
 /// The registry credentials that nodes get after an update.
-pub(super) enum RegistryAuthUpdate {
+pub(crate) enum RegistryAuthUpdate {
     /// Those that the service already has, if any.
     Keep,
     /// This value of the `X-Registry-Auth` header.
     Set(String),
 }
 
-pub(super) async fn post_update(
+pub(crate) async fn post_update(
     client: &Client,
     found: &Service,
     spec: &ServiceSpec,

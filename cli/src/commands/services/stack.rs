@@ -16,10 +16,10 @@ use skep_compose::project::ComposeProject;
 use skep_compose::scope::{ComposeConversionSettings, DefaultRestartCondition, NAMESPACE_LABEL};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::deployment::{self, Options, ResolveImagePolicy, Style, removal};
-use super::selection::{ComposeProjectArgs, check_name, load_files};
-use super::service::{self as services, TaskListArgs, print_tasks};
 use crate::client::Client;
+use crate::commands::deployment::{self, Options, ResolveImagePolicy, Style, removal};
+use crate::commands::selection::{ComposeProjectArgs, check_name, load_files};
+use crate::commands::service::{self as services, TaskListArgs, print_tasks};
 use crate::converge::release;
 use crate::converge::release::{RolloutArgs, application_path, short_name};
 use crate::local_files::{RememberedFiles, local_host};

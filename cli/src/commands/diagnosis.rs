@@ -1,0 +1,9 @@
+//! Commands that show what has happened, and what is wrong.
+
+pub(crate) mod alert;
+pub(crate) mod bug_report;
+pub(crate) mod check;
+pub(crate) mod history;
+pub(crate) mod logs;
+pub(crate) mod operation;
+pub(crate) mod why;
