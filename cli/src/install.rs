@@ -7,7 +7,7 @@ mod release;
 use std::fs::File;
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use skep_model::reboot::{INSTALLED, STAGED};
 
 pub(crate) use self::architecture::Architecture;
@@ -50,7 +50,14 @@ impl<'a> StagedBinary<'a> {
         }
         let path = if is_installed { INSTALLED } else { STAGED };
         let mut staged = Self { shell, path, is_temporary: !is_installed, digest, version: String::new() };
-        staged.version = staged.run("--version").context("the binary does not run on the host")?.trim().to_owned();
+        // The binary of `cargo install` needs shared libraries, which the host may not have in the same versions.
+        let version = staged.run("--version").map_err(|error| {
+            anyhow!(
+                "the binary does not run on the host, so nothing was installed: {error:#}\nBuild a static one with 'make \
+                 build', and name it with --program FILE."
+            )
+        })?;
+        version.trim().clone_into(&mut staged.version);
         binary.check_version(&staged.version)?;
         Ok(staged)
     }

@@ -31,6 +31,13 @@ fn init_installs_a_server_and_creates_a_context() {
     });
     assert_eq!(server.exec("ls", &["-A", "/usr/local"]).stdout, "");
 
+    // So is one that needs a library which the server does not have.
+    let dynamic = laptop.dir().join("dynamic").display().to_string();
+    assert!(laptop.exec("sh", &["-c", &format!("LC_ALL=C sed s/libc.so.6/libq.so.6/ /bin/true >{dynamic}")]).success);
+    let refused = init(&["--program", &dynamic]);
+    assert!(refused.stderr.contains("libq.so.6") && refused.stderr.contains("Build a static one"), "{refused:?}");
+    assert_eq!(server.exec("ls", &["-A", "/usr/local/bin"]).stdout, "");
+
     let created = init(&[]);
     assert!(created.success && created.stdout.contains("export SKEP_CONTEXT=shop"), "{created:?}");
     assert_eq!(
