@@ -50,8 +50,6 @@ pub struct BackupTarget {
     pub other_clusters: BTreeMap<ClusterId, Timestamp>,
     pub checks: Checks,
     /// The control addresses of the managers of the cluster from which this one was restored.
-    // This field is younger than the commit from which `make soak` upgrades.
-    #[added]
     pub original_managers: Vec<String>,
 }
 
