@@ -59,7 +59,7 @@ impl SentHead {
         server.preserve_header_case(true).max_headers(bytes.split(|&byte| byte == b'\n').count());
         let stream = TokioIo::new(tokio::io::join(Cursor::new(bytes), tokio::io::sink()));
         drop(server.serve_connection(stream, service_fn(keep)).await);
-        parsed.into_inner().ok().flatten()
+        parsed.into_inner()
     }
 }
 

@@ -4,7 +4,7 @@ use std::io::{BufRead as _, IsTerminal as _, Write as _};
 
 use hyper::Method;
 use serde::de::DeserializeOwned;
-use skep_api_types::{build, container, image, network, volume};
+use skep_api_types::{build_cache, container, image, network, volume};
 
 use crate::client::{Client, read_json};
 use crate::output::{Filters, bytes, print_line};
@@ -174,7 +174,7 @@ async fn prune(client: &Client, kind: PruneKind, filters: &Filters, query: &str)
             PruneResult { names: images_deleted.iter().map(ToString::to_string).collect(), space: space_reclaimed }
         }
         PruneKind::Builds => {
-            let build::PruneResponse { caches_deleted, space_reclaimed } = send(client, "build", &query).await?;
+            let build_cache::PruneResponse { caches_deleted, space_reclaimed } = send(client, "build", &query).await?;
             PruneResult { names: caches_deleted, space: space_reclaimed }
         }
     };

@@ -46,7 +46,7 @@ pub trait JsonText {
 
 impl JsonText for JsonBody {
     fn to_value(&self) -> Result<Value, ApiError> {
-        let parsed = self.parsed.lock().ok().and_then(|mut parsed| parsed.take());
+        let parsed = self.parsed.lock().take();
         parsed.map_or_else(|| parse_value(&self.text), |ParsedBody(value)| Ok(value))
     }
 }

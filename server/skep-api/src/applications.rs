@@ -14,6 +14,7 @@ use axum::extract::Path;
 use differences::Values;
 use serde::Deserialize;
 use skep_api_types::application as api;
+use skep_api_types::network::NetworkCreate;
 use skep_api_types::payload::PayloadSpec;
 use skep_docker_api::image_scope::{Admission, ImageScope};
 use skep_docker_api::{networks, services, volumes};
@@ -267,7 +268,6 @@ async fn read_service(
 
 /// Converts a request, and adds what only this host knows: its images, volumes and files. Also checks it against
 /// the host's networks, and the ports of its programs.
-#[expect(clippy::too_many_lines, reason = "two flat lists of fields")]
 pub(crate) async fn read_deployment(
     state: &State,
     caller: &Caller,
@@ -376,11 +376,7 @@ pub(crate) async fn read_deployment(
     })
 }
 
-fn read_networks(
-    state: &State,
-    tables: &Tables,
-    wanted: Vec<skep_api_types::network::NetworkCreate>,
-) -> Result<Vec<skep_model::NetworkSpec>, ApiError> {
+fn read_networks(state: &State, tables: &Tables, wanted: Vec<NetworkCreate>) -> Result<Vec<NetworkSpec>, ApiError> {
     let mut networks = Vec::new();
     for network in wanted {
         if state.engine.networks().list().iter().any(|local| local.name == network.name)

@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::extract::Path;
-use skep_api_types::node as api;
+use skep_api_types::maintenance as api;
 use skep_http::json::{JsonBody, parse};
 use skep_http::lookup::find_node;
 use skep_http::{ApiError, Caller, State};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use axum::Json;
-use skep_api_types::node as api;
+use skep_api_types::maintenance as api;
 use skep_api_types::operation::Started;
 use skep_http::caller::now;
 use skep_http::json::{JsonBody, parse};

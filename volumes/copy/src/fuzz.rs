@@ -19,7 +19,7 @@ impl Recorded {
         let mut output = Output::new(&recorder);
         messages.iter().for_each(|message| output.push(message).unwrap());
         output.flush().unwrap();
-        let mut bytes = recorder.0.into_inner().unwrap();
+        let mut bytes = recorder.0.into_inner();
         for message in raw {
             bytes.extend(u32::try_from(message.len()).unwrap().to_be_bytes());
             bytes.extend(message);

@@ -129,7 +129,7 @@ struct Heartbeat<'a, 'o> {
 
 impl Observer for Heartbeat<'_, '_> {
     fn is_cancelled(&self) -> bool {
-        if let Ok(mut output) = self.output.try_lock()
+        if let Some(mut output) = self.output.try_lock()
             && output.is_due()
         {
             // Ignoring an error is safe: the next message fails in the same way.

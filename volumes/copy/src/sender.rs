@@ -106,7 +106,7 @@ impl<'a> Link<'a> {
 
 impl Observer for Link<'_> {
     fn is_cancelled(&self) -> bool {
-        if let Ok(mut output) = self.output.try_lock()
+        if let Some(mut output) = self.output.try_lock()
             && output.is_due()
         {
             // Ignoring an error is safe: the next message fails in the same way.

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_model::application::ApplicationKind;
-use skep_model::backup_test::TestSpec;
 use skep_model::name::check_object_name;
 use skep_model::operation::OperationResult;
 use skep_model::owner::Grants;

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
-use skep_model::Timestamp;
 use skep_model::reboot::{MaintenancePhase, RebootOptions};
 use skep_model::survival::Consequence;
 use skep_model::units::Nanos;

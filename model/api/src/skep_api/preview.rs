@@ -1,7 +1,7 @@
 //! Previews, below `/skep/v1/previews`.
 
 use serde::{Deserialize, Serialize};
-use skep_model::backup_test::{TestPhase, TestSpec};
+use skep_model::backup_test::TestPhase;
 use skep_model::preview::PreviewLimits;
 pub use skep_model::preview::{NamedDataGrant, SettingsChange};
 use skep_model::units::Nanos;

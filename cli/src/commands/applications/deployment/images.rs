@@ -21,7 +21,7 @@ use crate::output::{print_line, print_warning};
 
 /// The policy for resolving an image's name to its current digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(in crate::commands) enum ResolveImagePolicy {
+pub(crate) enum ResolveImagePolicy {
     Always,
     /// Resolve the digest only if the image name in the Compose file has changed.
     Changed,

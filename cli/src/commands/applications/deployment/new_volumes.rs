@@ -24,7 +24,7 @@ use crate::output::{escape_controls, print_note};
 
 /// The user's answers to the questions about data.
 #[derive(Clone, Copy, Default, clap::Args)]
-pub(in crate::commands) struct AnswerArgs {
+pub(crate) struct AnswerArgs {
     /// If a new volume seems to replace one with data, as after a rename, continue with that data
     #[arg(long)]
     keep_data: bool,
@@ -35,7 +35,7 @@ pub(in crate::commands) struct AnswerArgs {
 }
 
 /// Returns a text that identifies a project, and stays the same when its directory is renamed.
-pub(in crate::commands) fn project_id(dir: &Path, files: &[PathBuf]) -> io::Result<String> {
+pub(crate) fn project_id(dir: &Path, files: &[PathBuf]) -> io::Result<String> {
     let metadata = fs::metadata(dir)?;
     let names: Vec<_> = files.iter().take(1).filter_map(|file| file.file_name()).collect();
     let mut hash = HashWriter::default();
@@ -149,7 +149,7 @@ async fn writer(client: &Client, services: &[ServiceRequest], dir: &Path) -> Wri
 
 impl AnswerArgs {
     /// Returns the answers of a command that cannot give a volume the data of another.
-    pub(in crate::commands) const fn without_renames(new_volumes: bool) -> Self {
+    pub(crate) const fn without_renames(new_volumes: bool) -> Self {
         Self { keep_data: false, new_volumes }
     }
 

@@ -17,7 +17,7 @@ use crate::watcher::Watcher;
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns whether an application has anything apart from volumes.
-pub(in crate::commands) fn is_deployed(application: &Application) -> bool {
+pub(crate) fn is_deployed(application: &Application) -> bool {
     application.is_removing
         || application.current > 0
         || !application.services.is_empty()
@@ -26,7 +26,7 @@ pub(in crate::commands) fn is_deployed(application: &Application) -> bool {
 
 /// Removes an application, and puts these volumes of it into the trash. Unless `detach` is set, waits for the end, and
 /// reports the objects that the cluster had to keep. Returns the ID of the operation.
-pub(in crate::commands) async fn remove(
+pub(crate) async fn remove(
     client: &Client,
     application: &Application,
     volumes: &BTreeSet<String>,

@@ -14,7 +14,7 @@ use crate::converge::release::application_path;
 use crate::output::{escape_controls, print_note, print_warning};
 
 /// Builds and uploads what the only service of `project` needs. Returns the path and the body of the request that runs it.
-pub(in crate::commands) async fn request(
+pub(crate) async fn request(
     client: &Client,
     project: ComposeProject,
     options: &Options,

@@ -28,11 +28,7 @@ const NOTE_DELAY: Duration = Duration::from_secs(1);
 
 /// Prints and returns the addresses of routes and published ports. First waits for the certificates of the
 /// routes, until the user presses Ctrl-C.
-pub(in crate::commands) async fn print(
-    client: &Client,
-    stack: &str,
-    interrupts: &mut Signal,
-) -> anyhow::Result<Vec<String>> {
+pub(crate) async fn print(client: &Client, stack: &str, interrupts: &mut Signal) -> anyhow::Result<Vec<String>> {
     let info: Info = client.get("/info").await?;
     let mut services = services(client, stack).await?;
     services.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));

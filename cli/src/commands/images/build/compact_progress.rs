@@ -22,12 +22,12 @@ const TICK_INTERVAL: Duration = Duration::from_millis(100);
 static SHOWS_ALL_OUTPUT: AtomicBool = AtomicBool::new(false);
 
 /// Makes builds print the output of each step, for a log.
-pub(in crate::commands) fn show_all_output() {
+pub(crate) fn show_all_output() {
     SHOWS_ALL_OUTPUT.store(true, Ordering::Relaxed);
 }
 
 /// The display of one build.
-pub(in crate::commands) struct CompactProgress {
+pub(crate) struct CompactProgress {
     spinner: ProgressBar,
     started_at: Instant,
     steps: BTreeMap<usize, Step>,
@@ -44,7 +44,7 @@ struct Step {
 }
 
 impl CompactProgress {
-    pub(in crate::commands) fn new() -> anyhow::Result<Self> {
+    pub(crate) fn new() -> anyhow::Result<Self> {
         let spinner = ProgressBar::with_draw_target(None, ProgressDrawTarget::stdout());
         let style = ProgressStyle::with_template("{spinner} {elapsed} {wide_msg}")?;
         let spinner = spinner.with_style(style).with_finish(ProgressFinish::AndClear);
@@ -53,7 +53,7 @@ impl CompactProgress {
         Ok(Self { spinner, started_at: Instant::now(), steps: BTreeMap::new(), started: 0, cached: 0 })
     }
 
-    pub(in crate::commands) fn show(&mut self, message: &Progress) -> anyhow::Result<()> {
+    pub(crate) fn show(&mut self, message: &Progress) -> anyhow::Result<()> {
         self.record(message).map_or(Ok(()), |text| self.spinner.suspend(|| print_line(&text)))
     }
 
@@ -101,7 +101,7 @@ impl CompactProgress {
     }
 
     /// Replaces the current step with a summary of the successful build.
-    pub(in crate::commands) fn finish(self) -> anyhow::Result<()> {
+    pub(crate) fn finish(self) -> anyhow::Result<()> {
         self.spinner.finish_and_clear();
         let seconds = self.started_at.elapsed().as_secs_f32();
         print_line(&format!(" => done in {seconds:.1} s ({})", self.summary()))

@@ -35,7 +35,7 @@ const LINKS_MAX: u8 = 8;
 
 /// The Dockerfile and the contexts of a build.
 #[derive(Clone)]
-pub(in crate::commands) struct LocalInputs {
+pub(crate) struct LocalInputs {
     /// The text of the Dockerfile. `None` if it is in a remote context.
     dockerfile: Option<String>,
     /// The main context. `None` if it is remote.
@@ -64,7 +64,7 @@ struct LocalContext {
 
 impl LocalInputs {
     /// Reads the Dockerfile and the ignore files. `inline` is a text that replaces the Dockerfile.
-    pub(in crate::commands) fn read(args: &BuildArgs, inline: Option<&str>) -> anyhow::Result<Self> {
+    pub(crate) fn read(args: &BuildArgs, inline: Option<&str>) -> anyhow::Result<Self> {
         let is_local = args.remote().is_none();
         let path = args.context.join(args.dockerfile());
         // As in BuildKit, `NAME.dockerignore` next to the Dockerfile takes precedence.
@@ -162,7 +162,7 @@ impl LocalInputs {
     /// of secrets. Returns false if a context is remote, so that its content is unknown.
     ///
     /// Only covers the files that the Dockerfile names.
-    pub(in crate::commands) fn hash(&self, args: &BuildArgs, hash: &mut HashWriter) -> anyhow::Result<bool> {
+    pub(crate) fn hash(&self, args: &BuildArgs, hash: &mut HashWriter) -> anyhow::Result<bool> {
         let (Some(dockerfile), Some(context)) = (&self.dockerfile, &self.context) else { return Ok(false) };
         // The first parameter is the path of the Dockerfile, which may differ between machines.
         let query = query(args)?;

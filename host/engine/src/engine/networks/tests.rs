@@ -32,7 +32,7 @@ struct Provider {
 
 impl Provider {
     fn containers(&self) -> Vec<String> {
-        self.containers.lock().unwrap().iter().cloned().collect()
+        self.containers.lock().iter().cloned().collect()
     }
 }
 
@@ -41,7 +41,7 @@ impl NetworkProvider for Provider {
         Box::pin(async move {
             self.is_adding.notify_one();
             tokio::time::sleep(DELAY).await;
-            self.containers.lock().unwrap().insert(container.to_owned());
+            self.containers.lock().insert(container.to_owned());
             Ok(ADDRESS)
         })
     }
@@ -49,11 +49,11 @@ impl NetworkProvider for Provider {
     fn adopt(&self, container: &str, _: ConnectParams) {
         self.is_adding.notify_one();
         std::thread::sleep(DELAY);
-        self.containers.lock().unwrap().insert(container.to_owned());
+        self.containers.lock().insert(container.to_owned());
     }
 
     fn leave<'a>(&'a self, container: &'a str) -> ProviderFuture<'a, ()> {
-        self.containers.lock().unwrap().remove(container);
+        self.containers.lock().remove(container);
         Box::pin(async { Ok(()) })
     }
 
