@@ -207,13 +207,23 @@ fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }
 
+/// `make soak` has one step for each folder, so it would leave out any other test.
+#[test]
+fn system_tests_are_in_the_folder_of_a_subject() {
+    let dir = Path::new("chaos-tests/tests/system");
+    let is_outside = |file: &PathBuf| file.parent() == Some(dir) && read(file).contains("#[test]");
+    let outside: Vec<_> = source_files().filter(is_outside).collect();
+    assert!(outside.is_empty(), "move the tests of these files into a folder: {outside:#?}");
+}
+
 #[test]
 fn each_guarantee_names_a_test_that_exists() {
     let page = read(Path::new("docs/guarantees.md"));
-    let tests = Vec::from_iter(page.split('`').skip(1).step_by(2).filter_map(|code| code.split_once("::")));
+    let tests = Vec::from_iter(page.split('`').skip(1).step_by(2).filter_map(|code| code.rsplit_once("::")));
     assert!(tests.len() > 20);
     for (module, start) in tests {
-        let source = read(Path::new(&format!("chaos-tests/tests/system/{module}.rs")));
+        let file = format!("chaos-tests/tests/system/{}.rs", module.replace("::", "/"));
+        let source = read(Path::new(&file));
         assert!(source.contains(&format!("#[test]\nfn {start}")), "there is no test {module}::{start}");
     }
 }

@@ -6,8 +6,8 @@ use std::net::TcpListener;
 
 use skep_chaos_tests::{Host, TestCluster, require_root};
 
-use crate::node_roles::add;
-use crate::sick_nodes::terminal;
+use crate::cluster::node_roles::add;
+use crate::shop::terminal;
 
 /// The network that a provider gives its servers. In all texts, `$N` is the number of a server.
 struct Layout {

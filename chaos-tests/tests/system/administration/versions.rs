@@ -35,7 +35,7 @@ volumes:
 "#;
 
 fn archive(version: ClusterVersion) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/system/stored/cluster-{version}.tar.gz"))
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/system/administration/stored/cluster-{version}.tar.gz"))
 }
 
 /// Creates a single-node cluster that uses every feature, and packs its state. See `stored/README.md`.
@@ -264,7 +264,10 @@ fn data_of_a_development_build_is_refused_and_left_untouched() {
     require_root!();
     let cluster = TestCluster::new(1);
     let host = cluster.host(1);
-    unpack(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/system/stored/development-build.tar.gz"), host);
+    unpack(
+        &Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/system/administration/stored/development-build.tar.gz"),
+        host,
+    );
     let shell = Terminal::new(host, host.data());
     let files = || shell.ok("find . -printf '%p %m %T@ %C@\\n' | sort; find . -type f -exec sha256sum {} + | sort");
     let assert_refused = || {

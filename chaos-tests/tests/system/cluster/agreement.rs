@@ -3,7 +3,7 @@
 use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until};
 use skep_pki::Cipher;
 
-use crate::copied_disks::await_output;
+use crate::security::copied_disks::await_output;
 
 const ORIGINAL: &str = "the-original-value";
 /// Has the same length as [`ORIGINAL`], so that the log entry stays readable.

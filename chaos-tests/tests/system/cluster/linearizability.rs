@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use skep_chaos_tests::{ApiClient, Host, LIMIT, TestCluster, require_root, wait_for, wait_until};
 use skep_test_support::linearizability::{Event, Operation};
 
-use crate::agreement::agreements;
+use crate::cluster::agreement::agreements;
 
 const HOSTS: usize = 4;
 const CLIENTS_PER_HOST: usize = 2;

@@ -2,7 +2,8 @@
 
 use skep_chaos_tests::{Host, TestCluster, require_root};
 
-use crate::sick_nodes::{mount_disk, terminal};
+use crate::cluster::sick_nodes::mount_disk;
+use crate::shop::terminal;
 
 const SERVER: &str = "image: busybox, init: true, restart: always";
 

@@ -77,7 +77,7 @@ fn only_nodes_that_were_added_as_possible_managers_are_promoted() {
 fn demotion_ends_a_promotion_that_cannot_finish() {
     require_root!();
     let cluster = TestCluster::swarm(2, 1);
-    let [manager, worker] = [1, 2].map(|number| crate::sick_nodes::terminal(cluster.host(number)));
+    let [manager, worker] = [1, 2].map(|number| crate::shop::terminal(cluster.host(number)));
     // The new manager cannot join, so the promotion certainly still runs.
     worker.ok("nft 'add table inet block; add chain inet block in { type filter hook input priority 0; }; add rule inet block in tcp dport 2377 drop'");
     manager.ok("skep node update --role manager n2 >/dev/null 2>&1 &");

@@ -5,7 +5,9 @@ use std::net::{TcpListener, UdpSocket};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use skep_chaos_tests::{Host, LIMIT, Terminal, TestCluster, require_root, wait_until};
+use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until};
+
+use crate::shop::terminal;
 
 /// A web server whose page needs the disk.
 const WEB: &str = r#"
@@ -22,10 +24,6 @@ const VISIT: &str = "test $(seq 12 | xargs -I_ sh -c 'curl -fsm 2 -H Host:shop.t
 pub(crate) const BLOCK_TUNNELS: &str = "nft 'add table inet block; add chain inet block in { type filter hook prerouting priority -400; }; add rule inet block in udp dport 4789 drop'";
 pub(crate) const OPEN_TUNNELS: &str = "nft delete table inet block";
 pub(crate) const HEALTH: &str = "curl -sm 2 -o /dev/null -w '%{http_code}' 127.0.0.1/.well-known/skep-health";
-
-pub(crate) fn terminal(host: &Host) -> Terminal<'_> {
-    Terminal::new(host, host.dir().join("shop"))
-}
 
 /// Gives a host a disk of its own for the daemon's data.
 pub(crate) fn mount_disk(host: &Host, size: &str, inodes: u32) {

@@ -9,7 +9,8 @@ use std::collections::BTreeSet;
 use skep_chaos_tests::{Host, Terminal, TestCluster, require_root};
 
 use self::levels::Levels;
-use crate::sick_nodes::{mount_disk, terminal};
+use crate::cluster::sick_nodes::mount_disk;
+use crate::shop::terminal;
 
 /// The work of 365 days. Each day also has a backup.
 const RELEASES: u32 = 500;

@@ -2,7 +2,7 @@
 
 use skep_chaos_tests::{Host, Terminal, TestCluster, require_root};
 
-use crate::sick_nodes::terminal;
+use crate::shop::terminal;
 
 const BUSYBOX: &str = "image: busybox, init: true";
 /// Counts its runs in a file that is in no volume, and serves that file.

@@ -2,7 +2,7 @@
 
 use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until};
 
-use crate::sick_nodes::terminal;
+use crate::shop::terminal;
 
 const TOOLS: &str = r#"
 name: shop

@@ -15,8 +15,8 @@ use skep_chaos_tests::{Example, NameServer, Terminal, TestCluster, require_root,
 use self::application::{Application, Browser, RECOVERY_LIMIT};
 use self::django::Django;
 use self::wordpress::WordPress;
-use crate::certificates::Pebble;
-use crate::domains::three_nodes_and_the_internet;
+use crate::networking::certificates::Pebble;
+use crate::networking::domains::three_nodes_and_the_internet;
 
 const DOMAIN: &str = "www.example.com";
 const PREVIEW_DOMAIN: &str = "redesign.preview.example.com";

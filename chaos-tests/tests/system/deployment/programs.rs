@@ -2,7 +2,7 @@
 
 use skep_chaos_tests::{Host, Terminal, TestCluster, require_root, serve_git};
 
-use crate::sick_nodes::terminal;
+use crate::shop::terminal;
 
 const SERVER: &str = "image: busybox, init: true, stop_grace_period: 0s";
 const QUICK_UPDATE: &str = "update_config: {monitor: 100ms}";

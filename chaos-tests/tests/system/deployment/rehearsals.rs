@@ -3,8 +3,8 @@
 use serde_json::json;
 use skep_chaos_tests::{Host, LIMIT, Terminal, TestCluster, require_root, serve_git};
 
-use crate::sick_nodes::terminal;
-use crate::why::{Inbox, read_request, read_until};
+use crate::monitoring::why::{Inbox, read_request, read_until};
+use crate::shop::terminal;
 
 /// The migration runs `$SQL`, and sends a mail if it can. `web` is healthy while it can read `$COLUMN`.
 const SHOP: &str = r#"

@@ -92,7 +92,7 @@ fn shop_moves_in_under_load_goes_back_and_moves_in_again() {
         format!("CREATE TABLE archive AS SELECT repeat(md5(n::text), 32) FROM generate_series(1, {megabytes} * 900) n");
     in_shop(&format!("docker compose exec -T db psql -c '{fill}' -c 'VACUUM FREEZE' -c CHECKPOINT"));
 
-    let guide = include_str!("../../../docs/guide/move-from-docker.md");
+    let guide = include_str!("../../../../docs/guide/move-from-docker.md");
     let blocks: Vec<&str> = guide.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
     let [init, list, plan, adopt, _all, undo] = blocks[..] else { panic!("the guide has other commands: {blocks:?}") };
     in_shop(init);

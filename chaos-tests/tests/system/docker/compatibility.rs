@@ -3,7 +3,7 @@
 
 use skep_chaos_tests::{TestCluster, require_root};
 
-const TABLE: &str = include_str!("../../../docs/COMPATIBILITY.md");
+const TABLE: &str = include_str!("../../../../docs/COMPATIBILITY.md");
 /// Number of operations in version 1.56 of the Engine API.
 const OPERATIONS: usize = 108;
 /// Operations that would end the test, or that never return.

@@ -523,7 +523,7 @@ fn details_that_dockers_own_tests_expect() {
     let host = cluster.host(1);
     host.start_daemon();
     host.import_busybox();
-    let shell = crate::sick_nodes::terminal(host);
+    let shell = crate::shop::terminal(host);
     let docker = |line: &str, expected: &str| shell.prints(&format!("export DOCKER_HOST=$SKEP_HOST; {line}"), expected);
     shell.ok("skep network create --ipv6 --subnet fd11::/64 one; skep network create --subnet 192.0.2.0/24 two");
     let id = shell.ok("skep run -d --init --name first -e FOO=bar -v data busybox sleep 99");

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use skep_chaos_tests::{Dockerd, Host, LIMIT, TestCluster, is_soak, repository, require_root, skip, wait_until};
 
-use crate::adoption::{assert_has, write};
+use crate::docker::adoption::{assert_has, write};
 
 const SITES: [&str; 2] = ["blog", "shop"];
 /// The longest time for which a site may be away.

@@ -287,7 +287,7 @@ fn docker_s_sdk_for_python_works() {
     host.start_daemon();
     host.import_busybox();
     // Use Debian's Python explicitly, because `PATH` may lead to a different installation.
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/sdk.py");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/docker/sdk.py");
     let ran = host.exec("/usr/bin/python3", &[script, &host.socket(), host.addr()]);
     assert!(ran.success, "{}\n{}\n{}", ran.stdout, ran.stderr, host.log());
 }

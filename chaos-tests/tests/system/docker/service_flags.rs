@@ -9,7 +9,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 use skep_chaos_tests::{ApiClient, Host, TestCluster, has_docker, program, require_root};
 
-use crate::client::{UNSUPPORTED, parse_help};
+use crate::docker::client::{UNSUPPORTED, parse_help};
 
 /// The values of the flags that one command can combine. To save time, round N gives each flag its Nth value.
 ///

@@ -194,7 +194,7 @@ fn monitoring_tools_find_a_docker_with_its_files() {
     require_root!();
     let cluster = TestCluster::with_busybox();
     let host = cluster.host(1);
-    let shell = crate::sick_nodes::terminal(host);
+    let shell = crate::shop::terminal(host);
     let version = get(host, "/v1.57/version");
     assert_eq!((&version["Version"], &get(host, "/info")["ServerVersion"]), (&json!("29.10.0"), &json!("29.10.0")));
     assert_eq!(version["Components"][1]["Name"], "Skep");

@@ -659,7 +659,7 @@ fn up_deploys_the_new_files_that_only_the_base_image_copies() {
     require_root!();
     let cluster = TestCluster::swarm(1, 1);
     cluster.host(1).import_busybox();
-    let shell = crate::sick_nodes::terminal(cluster.host(1));
+    let shell = crate::shop::terminal(cluster.host(1));
     shell.ok(r"printf 'FROM busybox\nONBUILD COPY code /\n' | skep build -t framework -");
     shell.write("Dockerfile", "FROM framework\n");
     shell.write("compose.yaml", "services: {web: {build: ., init: true, command: sleep 999}}");

@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 
 use skep_chaos_tests::{TestCluster, has_docker, require_root};
 
-use crate::docker_behaviour::run;
+use crate::docker::docker_behaviour::run;
 
 #[test]
 fn daemon_settings_are_defaults_for_containers() {
@@ -134,7 +134,7 @@ fn proxy_is_used_for_registries_alerts_and_backups() {
     host.start_daemon_with(&["--http-proxy=http://127.0.0.1:3128", "--https-proxy=http://127.0.0.1:3128"]);
     host.ok(&["swarm", "init"]);
 
-    let shell = crate::sick_nodes::terminal(host);
+    let shell = crate::shop::terminal(host);
     for (command, request) in [
         ("skep pull registry.test/app", "CONNECT registry.test:443"),
         ("skep alert add http://alerts.test/hook; skep alert test", "POST http://alerts.test/hook"),

@@ -177,7 +177,7 @@ fn copies_respect_the_root_directory_and_mounts() {
 fn copy_of_a_directory_has_the_mounts_below_it() {
     require_root!();
     let cluster = TestCluster::with_busybox();
-    let shell = crate::sick_nodes::terminal(cluster.host(1));
+    let shell = crate::shop::terminal(cluster.host(1));
     shell.ok("mkdir share bound; echo shared >share/file; echo bound >bound/file; echo single >single
         skep volume create -o type=none -o o=bind -o device=$PWD/share share
         skep run -d --init --name app -v /app/data -v /app/data/inner -v share:/app/share -v $PWD/bound:/app/bound \\

@@ -193,7 +193,7 @@ fn layers_of_other_tools_are_unpacked_like_umoci_does() {
     let host = cluster.host(1);
     host.start_daemon();
     let python = |args: &[&str]| {
-        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/layers.py");
+        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/engine/layers.py");
         let ran = host.exec("python3", &[&[script], args].concat());
         assert!(ran.success, "{ran:?}");
         ran.stdout

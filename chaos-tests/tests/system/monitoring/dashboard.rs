@@ -52,7 +52,7 @@ fn has_browser() -> bool {
 fn run_script(cluster: &TestCluster, name: &str) {
     let host = cluster.host(1);
     host.import_busybox();
-    let script = format!("{}/tests/system/{name}", env!("CARGO_MANIFEST_DIR"));
+    let script = format!("{}/tests/system/monitoring/{name}", env!("CARGO_MANIFEST_DIR"));
     let mut arguments = vec!["-B".to_owned(), script, skep_chaos_tests::program().display().to_string()];
     arguments.extend(
         cluster
@@ -68,7 +68,7 @@ fn run_script(cluster: &TestCluster, name: &str) {
 fn browser_gets_the_link_and_other_accounts_do_not() {
     require_root!();
     let cluster = TestCluster::swarm(1, 1);
-    let shell = crate::sick_nodes::terminal(cluster.host(1));
+    let shell = crate::shop::terminal(cluster.host(1));
     shell.write(
         "browser",
         "#!/bin/sh

@@ -2,7 +2,7 @@
 
 use skep_chaos_tests::{Host, TestCluster, has_program, require_root};
 
-use crate::sick_nodes::terminal;
+use crate::shop::terminal;
 
 const CREATE: &str = "skep service create --init --update-monitor 100ms --stop-grace-period 1s";
 

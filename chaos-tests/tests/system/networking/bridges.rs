@@ -2,7 +2,7 @@
 
 use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until, within_network_of};
 
-use crate::containers::{docker, ok, one_host};
+use crate::engine::containers::{docker, ok, one_host};
 
 #[test]
 fn bridge_networks_resolve_names_and_are_isolated() {
@@ -239,7 +239,7 @@ fn networks_that_are_created_together_get_different_names_and_subnets() {
     require_root!();
     let cluster = TestCluster::new(1);
     cluster.host(1).start_daemon();
-    let shell = crate::sick_nodes::terminal(cluster.host(1));
+    let shell = crate::shop::terminal(cluster.host(1));
     shell.ok("for n in $(seq 12); do skep network create net$n & skep network create net$n & done; wait");
     let subnets =
         shell.ok("skep network inspect -f '{{(index .IPAM.Config 0).Subnet}}' $(skep network ls -qf name=net)");

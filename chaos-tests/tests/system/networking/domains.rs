@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use skep_chaos_tests::{Host, LIMIT, NameServer, TestCluster, require_root, wait_for, wait_until};
 
-use crate::certificates::Pebble;
+use crate::networking::certificates::Pebble;
 use crate::readiness::await_response;
 
 const FLOATING_IP: &str = "10.77.0.100";

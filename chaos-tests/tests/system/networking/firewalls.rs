@@ -32,7 +32,7 @@ fn run(host: &Host, command: &str) {
 }
 
 fn problem_names_the_command_that_opens_the_ports_of_routes(host: &Host) {
-    let shell = crate::sick_nodes::terminal(host);
+    let shell = crate::shop::terminal(host);
     // The worker must reach the restarted manager, or `skep down` waits for it.
     shell.ok("firewall-cmd --add-port=2377/tcp");
     shell.write("compose.yaml", "services: {web: {image: skep/whoami, x-routes: ['shop.test:8000']}}");

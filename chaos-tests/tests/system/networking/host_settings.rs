@@ -2,7 +2,7 @@
 
 use skep_chaos_tests::{Host, TestCluster, require_root};
 
-use crate::sick_nodes::terminal;
+use crate::shop::terminal;
 
 #[test]
 fn settings_and_addresses_that_another_program_removes_come_back() {

@@ -2,7 +2,7 @@
 
 use skep_chaos_tests::{Terminal, TestCluster, require_root};
 
-use crate::sick_nodes::terminal;
+use crate::shop::terminal;
 
 /// Returns the file of an application with a port, a route, and a service that also has an ordinary network.
 fn compose_file(is_internal: bool) -> String {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until, within_network_of};
 use socket2::{Domain, Socket, Type};
 
-use crate::data_path::{addresses_of, pid_of};
+use crate::networking::data_path::{addresses_of, pid_of};
 
 /// Sends a datagram from the current network namespace. `from` may be any address.
 fn send_from(from: IpAddr, to: SocketAddr) {

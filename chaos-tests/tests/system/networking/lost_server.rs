@@ -10,8 +10,8 @@ use serde_json::Value;
 use skep_chaos_tests::{Example, Host, LIMIT, NameServer, TestCluster, require_root, wait_for, wait_until};
 use skep_model::survival::{Consequence, Effect, Topic};
 
-use crate::certificates::Pebble;
-use crate::domains::three_nodes_and_the_internet;
+use crate::networking::certificates::Pebble;
+use crate::networking::domains::three_nodes_and_the_internet;
 
 const DOMAIN: &str = "shop.example.com";
 const ROUTE: &str = "services: {web: {x-routes: [shop.example.com:80]}}";

@@ -12,7 +12,7 @@ use skep_rpc::grpc::{
 };
 use skep_rpc::session::{self, Outgoing};
 
-use crate::networks::three_services;
+use crate::networking::networks::three_services;
 
 #[test]
 fn node_with_wrong_network_state_receives_the_full_state_again() {

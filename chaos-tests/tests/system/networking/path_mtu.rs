@@ -5,7 +5,7 @@ use std::net::{TcpListener, TcpStream, UdpSocket};
 
 use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_for, wait_until, within_network_of};
 
-use crate::data_path::{addresses_of, assert_data_arrives, create_global_service, pid_of};
+use crate::networking::data_path::{addresses_of, assert_data_arrives, create_global_service, pid_of};
 
 /// Sends a stream and a datagram from `entry` to its published port 7000, and back from `task`.
 fn assert_published_port_echoes(entry: &Host, task: u32) {

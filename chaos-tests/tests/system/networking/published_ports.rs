@@ -293,7 +293,7 @@ fn host_firewall_rules_can_restrict_published_ports() {
         [8080, 8081].map(|port| from.curl(&format!("http://{}:{port}/", host.addr())).contains("Hostname:"))
     };
     wait_until("both published ports respond", LIMIT, || (reached(other) == [true; 2], host.log()));
-    let guide = include_str!("../../../docs/guide/networks.md");
+    let guide = include_str!("../../../../docs/guide/networks.md");
     let rules = guide.split("```nft\n").nth(1).unwrap().split("```").next().unwrap();
     let file = host.dir().join("own.nft");
     let own = |allowed: &str| {

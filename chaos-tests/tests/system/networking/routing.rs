@@ -2,7 +2,7 @@
 
 use skep_chaos_tests::{Host, TestCluster, require_root};
 
-use crate::sick_nodes::terminal;
+use crate::shop::terminal;
 
 /// Prints the result of a connection to the private server, for IPv4 and IPv6.
 const PROBE: &str =

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until, within_network_of};
 
-use crate::data_path::pid_of;
+use crate::networking::data_path::pid_of;
 use crate::readiness::await_addresses;
 
 const PORT: u16 = 7200;

@@ -81,7 +81,7 @@ fn spec_comes_back_as_it_was_sent() {
         serde_json::from_str::<Value>(&spec(host, "pinned")).unwrap()["TaskTemplate"]["ContainerSpec"]["Image"].take();
 
     let mut full: Value = serde_json::from_str(include_str!(
-        "../../../manager/core/src/control/__fuzz__/control__fuzz__commands/corpus/service"
+        "../../../../manager/core/src/control/__fuzz__/control__fuzz__commands/corpus/service"
     ))
     .unwrap();
     let task = full["TaskTemplate"].as_object_mut().unwrap();

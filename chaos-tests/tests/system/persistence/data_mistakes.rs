@@ -178,7 +178,7 @@ fn application_returns_to_the_standby_copies_of_all_its_volumes() {
     require_root!();
     let cluster = TestCluster::swarm(2, 2);
     cluster.host(1).import_busybox();
-    let shell = crate::sick_nodes::terminal(cluster.host(1));
+    let shell = crate::shop::terminal(cluster.host(1));
     shell.write(
         "compose.yaml",
         "name: shop

@@ -6,7 +6,7 @@ use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until};
 use skep_model::NodeRole;
 use tonic::Code;
 
-use crate::attackers::{assert_all_refused, connect_as, follow_events, identity, manager_calls, run_on};
+use crate::security::attackers::{assert_all_refused, connect_as, follow_events, identity, manager_calls, run_on};
 
 /// Copies the files that make a host a node.
 fn take_snapshot(host: &Host) -> PathBuf {

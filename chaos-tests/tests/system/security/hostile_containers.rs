@@ -2,7 +2,7 @@
 
 use skep_chaos_tests::{Host, LIMIT, SecurityFixture, require_root, wait_until};
 
-use crate::attackers::daemon_memory;
+use crate::security::attackers::daemon_memory;
 
 /// A program whose child uses `ptrace` to keep the first process from exiting. With an argument,
 /// the main thread exits first, and the child traces the remaining thread.

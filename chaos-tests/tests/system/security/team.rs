@@ -110,8 +110,8 @@ fn all_requests() -> BTreeSet<String> {
     let paths =
         |source: &'static str| source.split('"').filter(|text| text.starts_with('/') && !text.contains(['\n', ' ']));
     let docker =
-        paths(include_str!("../../../server/docker-api/src/lib.rs")).chain(["/unsupported-api-version/{version}"]);
-    let own = paths(include_str!("../../../server/skep-api/src/table.rs")).map(|path| format!("/skep/v1{path}"));
+        paths(include_str!("../../../../server/docker-api/src/lib.rs")).chain(["/unsupported-api-version/{version}"]);
+    let own = paths(include_str!("../../../../server/skep-api/src/table.rs")).map(|path| format!("/skep/v1{path}"));
     let fill = |path: String| {
         let name = if path.contains("/applications/") { "shop" } else { "x" };
         path.split('/').map(|part| if part.starts_with('{') { name } else { part }).collect::<Vec<_>>().join("/")

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use skep_chaos_tests::TestCluster;
 
-use crate::sick_nodes::terminal;
+use crate::shop::terminal;
 
 /// Prints a value, its unit and its subject in each line.
 const MEASURE: &str = r#"

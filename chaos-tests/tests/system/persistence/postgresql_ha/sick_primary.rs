@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use skep_chaos_tests::{Host, TestCluster, require_root, wait_until};
 
 use super::{REJOIN_LIMIT, Shop};
-use crate::sick_nodes::{self, BLOCK_TUNNELS, FrozenDisk, OPEN_TUNNELS, terminal};
+use crate::cluster::sick_nodes::{self, BLOCK_TUNNELS, FrozenDisk, OPEN_TUNNELS};
+use crate::shop::terminal;
 
 /// The time after a fault within which the errors of visitors must end.
 const ERROR_TIME_MAX: Duration = Duration::from_secs(60);
