@@ -4,9 +4,9 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
-use std::sync::Mutex;
 
 use nix::sys::signal::Signal;
+use parking_lot::Mutex;
 
 use crate::database::debian_archive;
 use crate::host::signal_all;
@@ -80,7 +80,7 @@ impl<'a> Dockerd<'a> {
             .env("PATH", path)
             .env("DOCKER_SERVICE_PREFER_OFFLINE_IMAGE", "1");
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().expect("nsenter runs");
-        *self.process.lock().expect("no test panics while holding the lock") = Some(child);
+        *self.process.lock() = Some(child);
         wait_until("Docker responds", LIMIT, || (self.run("docker version").success, self.log()));
     }
 
@@ -98,7 +98,7 @@ impl<'a> Dockerd<'a> {
     /// Ends the daemon. SIGTERM also stops its containers.
     pub fn stop(&self, signal: Signal) {
         signal_all(&processes::find_by_path(&self.dir.join("daemon.json")), signal);
-        if let Some(mut child) = self.process.lock().expect("no test panics while holding the lock").take() {
+        if let Some(mut child) = self.process.lock().take() {
             drop(child.wait());
         }
         processes::kill_by_path(&self.dir.join("exec/containerd/containerd.toml"));

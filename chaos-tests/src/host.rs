@@ -8,11 +8,11 @@ use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use parking_lot::Mutex;
 use serde_json::Value;
 
 pub use self::power::PowerSwitch;
@@ -133,7 +133,7 @@ impl Host {
 
     /// Sets an environment variable for daemons that are started later.
     pub fn set_daemon_env(&self, name: &str, value: &str) {
-        self.env.lock().expect("no test panics while holding the lock").insert(name.to_owned(), value.to_owned());
+        self.env.lock().insert(name.to_owned(), value.to_owned());
     }
 
     /// Starts the daemon without waiting until it responds.
@@ -172,13 +172,13 @@ impl Host {
             .args(std::env::var("SKEP_DAEMON_FLAGS").unwrap_or_default().split_whitespace())
             .env("SKEP_SNAPSHOT_INTERVAL", std::env::var("SKEP_SNAPSHOT_INTERVAL").unwrap_or_else(|_| "200".into()))
             .env("SKEP_DOCKER_CONFIG", dir.join("docker/daemon.json"))
-            .envs(&*self.env.lock().expect("no test panics while holding the lock"))
+            .envs(&*self.env.lock())
             .stdin(empty_config())
             .stdout(Stdio::null())
             .stderr(log)
             .spawn()
             .expect("nsenter runs (package util-linux)");
-        *self.daemon.lock().expect("no test panics while holding the lock") = Some(child);
+        *self.daemon.lock() = Some(child);
     }
 
     /// Returns the daemon's PID. Panics if it does not run.
@@ -214,12 +214,12 @@ impl Host {
     }
 
     fn has_exited(&self) -> bool {
-        let mut daemon = self.daemon.lock().expect("no test panics while holding the lock");
+        let mut daemon = self.daemon.lock();
         daemon.as_mut().is_none_or(|child| matches!(child.try_wait(), Ok(Some(_))))
     }
 
     fn reap(&self) {
-        if let Some(mut child) = self.daemon.lock().expect("no test panics while holding the lock").take() {
+        if let Some(mut child) = self.daemon.lock().take() {
             // The wait is short, because the caller has already signalled the daemon to exit.
             let _ = child.wait();
         }

@@ -1,9 +1,10 @@
 //! Validates responses of the daemon against the Engine API's schema.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use jsonschema::Validator;
+use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 
 const API_SPEC: &str = include_str!("../schema/engine-api-1.56.json");
@@ -48,7 +49,7 @@ fn violations(method: &str, path: &str, status: u16, body: &Value) -> Vec<String
 /// definitions of the API.
 fn validator(response_schema: &Value) -> Arc<Validator> {
     static VALIDATORS: Mutex<BTreeMap<String, Arc<Validator>>> = Mutex::new(BTreeMap::new());
-    let lock = || VALIDATORS.lock().expect("no test panics while holding the lock");
+    let lock = || VALIDATORS.lock();
     let key = response_schema.to_string();
     if let Some(validator) = lock().get(&key) {
         return validator.clone();

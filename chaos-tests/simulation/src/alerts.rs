@@ -1,9 +1,10 @@
 //! Lets a problem begin and end while leaders are killed and hosts are disconnected, and checks the alerts.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use skep_loops::Loops;
 use skep_manager::alerts::{self, AlertSender};
 use skep_manager_core::control::Command;
@@ -30,7 +31,7 @@ struct Inbox(Mutex<[u64; 2]>);
 
 impl Inbox {
     fn counts(&self) -> [u64; 2] {
-        *self.0.lock().expect("no thread panics while holding the lock")
+        *self.0.lock()
     }
 }
 
@@ -40,7 +41,7 @@ impl AlertSender for Inbox {
             if rand::random_ratio(1, 4) {
                 return Err("the receiver is down".to_owned().into());
             }
-            let mut counts = self.0.lock().expect("no thread panics while holding the lock");
+            let mut counts = self.0.lock();
             counts[0] += u64::from(message.begun.iter().any(|problem| is_the_problem(&problem.title)));
             counts[1] += u64::from(message.ended.values().any(|alert| is_the_problem(&alert.title)));
             Ok(Vec::new())

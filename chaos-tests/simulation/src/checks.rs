@@ -2,8 +2,9 @@
 //! have ended.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use skep_manager_core::applications;
 use skep_model::application::ReleaseState;
 use skep_model::service::UpdateOrder;
@@ -40,11 +41,11 @@ struct Observations {
 
 impl InvariantChecker {
     fn observed(&self) -> MutexGuard<'_, Observations> {
-        self.observed.lock().expect("no thread panics while holding the lock")
+        self.observed.lock()
     }
 
     pub(crate) fn facts(&self) -> MutexGuard<'_, Facts> {
-        self.facts.lock().expect("no thread panics while holding the lock")
+        self.facts.lock()
     }
 
     pub(crate) fn require(&self, holds: bool, violation: impl FnOnce() -> String) {

@@ -4,10 +4,11 @@
 //! A register is a config. Its value is stored in the label `value`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skep_manager::Manager;
 use skep_manager_core::control::Command;
 use skep_manager_core::outcome::{ControlError, ControlErrorKind};
@@ -88,7 +89,7 @@ impl Clients {
     pub(crate) async fn stop(self) -> History {
         self.shared.is_stopped.store(true, Ordering::Relaxed);
         self.running.join_all().await;
-        self.shared.history.lock().expect("no thread panics while holding the lock").clone()
+        self.shared.history.lock().clone()
     }
 }
 
@@ -107,13 +108,7 @@ impl ClientState {
     }
 
     fn record(&self, register: usize, event: Event) {
-        self.history
-            .lock()
-            .expect("no thread panics while holding the lock")
-            .0
-            .entry(register)
-            .or_default()
-            .push(event);
+        self.history.lock().0.entry(register).or_default().push(event);
     }
 
     async fn run_client(&self) {

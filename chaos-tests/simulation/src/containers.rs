@@ -2,9 +2,10 @@
 //! cut.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 
+use parking_lot::{Mutex, MutexGuard};
 use skep_model::TaskId;
 use skep_model::reboot::BootId;
 use tokio::sync::watch;
@@ -61,7 +62,7 @@ impl Containers {
     }
 
     fn all(&self) -> MutexGuard<'_, BTreeMap<TaskId, watch::Sender<Container>>> {
-        self.all.lock().expect("no thread panics while holding the lock")
+        self.all.lock()
     }
 
     pub(crate) fn start(&self, task: TaskId) {

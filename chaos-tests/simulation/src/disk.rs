@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use skep_raft_store::{DiskTable, KeyRange, Segment, Syncing};
 
 /// Longest duration of a sync, unless the disk is slow.
@@ -66,7 +67,7 @@ struct UndoRecord {
 
 impl Disk {
     fn content(&self) -> MutexGuard<'_, DiskState> {
-        self.0.lock().expect("no thread panics while holding the lock")
+        self.0.lock()
     }
 
     /// Returns a disk handle for a new daemon process, and invalidates all earlier handles.

@@ -1,9 +1,9 @@
 //! A fake ACME server.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
+use parking_lot::{Mutex, MutexGuard};
 use skep_manager::certificates::{Acme, AcmeFuture};
 use skep_manager_core::routes;
 use skep_manager_core::routes::certificates::{AcmeError, Reply, Request};
@@ -46,7 +46,7 @@ impl FakeCa {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no thread panics while holding the lock")
+        self.state.lock()
     }
 
     /// Remembers the challenges among the encoded network objects that a node has received.

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use skep_manager::dns::Dns;
 use skep_manager_core::routes::dns::{DnsAction, DnsReply, DnsRequest};
 use skep_model::dns::DnsControl;
@@ -19,7 +19,7 @@ pub(crate) struct FakeDns(Mutex<BTreeMap<String, BTreeSet<IpAddr>>>);
 
 impl FakeDns {
     fn zone(&self) -> MutexGuard<'_, BTreeMap<String, BTreeSet<IpAddr>>> {
-        self.0.lock().expect("no thread panics while holding the lock")
+        self.0.lock()
     }
 
     pub(crate) fn addresses(&self, host: &str) -> BTreeSet<IpAddr> {

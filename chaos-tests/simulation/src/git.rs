@@ -2,9 +2,10 @@
 //! preview of a deleted branch must be gone.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skep_manager::Manager;
 use skep_manager_core::applications::git::{self, CheckResult, GitCommand, GitReport, Lane};
 use skep_manager_core::applications::previews::{PreviewCommand, PreviewRequest, SettingsChange};
@@ -47,7 +48,7 @@ async fn push_and_check(cluster: &Cluster, repository: &Repository) -> Result<u6
         result.map_err(|error| format!("cannot change the repository: {error}"))
     };
     let push = |branch: &str, commit: Option<u32>| {
-        let mut heads = repository.lock().expect("no thread panics while holding the lock");
+        let mut heads = repository.lock();
         heads.remove(branch);
         heads.extend(commit.map(|number| (branch.to_owned(), number.to_string())));
     };
@@ -77,7 +78,7 @@ async fn push_and_check(cluster: &Cluster, repository: &Repository) -> Result<u6
     cluster.recover().await?;
 
     push("next", None);
-    let head = repository.lock().expect("no thread panics while holding the lock")["main"].clone();
+    let head = repository.lock()["main"].clone();
     wait_until(cluster, |tables| {
         let source = tables.git_sources.iter().next()?;
         let run = source.branches.get("main")?.run.as_ref().filter(|run| run.commit == head)?;
@@ -120,7 +121,7 @@ async fn lead(host: &Host, repository: &Repository) {
         {
             let checks = async {
                 while manager.is_leader() {
-                    let heads = repository.lock().expect("no thread panics while holding the lock").clone();
+                    let heads = repository.lock().clone();
                     let result =
                         CheckResult { heads, spec_version: source.meta.spec_version, ..CheckResult::default() };
                     report(&manager, &source, GitReport::Checked(result)).await;

@@ -2,9 +2,10 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use skep_csi::Drivers;
 use skep_manager::{ExternalClients, Manager, ManagerConfig, ManagerError};
 use skep_manager_core::control::Command;
@@ -79,11 +80,11 @@ impl Host {
     }
 
     fn daemon(&self) -> MutexGuard<'_, Option<Daemon>> {
-        self.daemon.lock().expect("no thread panics while holding the lock")
+        self.daemon.lock()
     }
 
     fn role(&self) -> MutexGuard<'_, Option<NodeRole>> {
-        self.role.lock().expect("no thread panics while holding the lock")
+        self.role.lock()
     }
 
     pub(crate) fn is_manager(&self) -> bool {
@@ -107,7 +108,7 @@ impl Host {
     /// killed.
     pub(crate) fn manager(&self) -> Option<(Manager, CancellationToken)> {
         let daemon = self.daemon().clone()?;
-        let manager = daemon.manager.lock().expect("no thread panics while holding the lock").clone()?;
+        let manager = daemon.manager.lock().clone()?;
         Some((manager, daemon.killed))
     }
 
@@ -145,7 +146,7 @@ impl Host {
 
     /// Restarts the manager whenever it fails, until the daemon is killed.
     async fn supervise_manager(self: Arc<Self>, endpoint: Endpoint, daemon: Daemon, checks: InvariantChecker) {
-        let publish = |manager| *daemon.manager.lock().expect("no thread panics while holding the lock") = manager;
+        let publish = |manager| *daemon.manager.lock() = manager;
         while !daemon.killed.is_cancelled() {
             let network = Arc::new(endpoint.clone());
             let config = self.config(network.clone());

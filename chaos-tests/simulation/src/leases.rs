@@ -1,8 +1,9 @@
 //! The leases of a host's containers. As with the real shim, they end even if the daemon is dead.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use skep_model::TaskId;
 use skep_model::volume_policy::LEASE_PERIOD;
 use tokio::time::Instant;
@@ -24,7 +25,7 @@ impl Leases {
     }
 
     fn ends(&self) -> MutexGuard<'_, BTreeMap<TaskId, Instant>> {
-        self.ends.lock().expect("no thread panics while holding the lock")
+        self.ends.lock()
     }
 
     pub(crate) fn renew(&self, task: TaskId, requested_at: Instant) {

@@ -4,12 +4,13 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
 use http_body_util::{BodyStream, StreamBody};
+use parking_lot::{Mutex, MutexGuard};
 use skep_manager::transport::{CallError, ManagerChannel, PeerInfo};
 use skep_manager::{BulkReply, BulkTransport, Envelope, Manager};
 use skep_pki::{PeerIdentity, TlsError};
@@ -78,7 +79,7 @@ struct Listener {
 
 impl Network {
     fn links(&self) -> MutexGuard<'_, NetworkState> {
-        self.0.lock().expect("no thread panics while holding the lock")
+        self.0.lock()
     }
 
     pub(crate) fn set_delay(&self, max: Duration) {

@@ -4,9 +4,10 @@
 //! task starts on complete data.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use skep_model::backup::Backup;
 use skep_model::managed_volume::{CopyReport, CopyState, Generation};
 use skep_model::node::NodeVolume;
@@ -76,7 +77,7 @@ pub(crate) struct DiskSnapshot(NodeId, Vec<(CopyId, Files)>);
 
 impl Storage {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().expect("no thread panics while holding the lock")
+        self.0.lock()
     }
 
     /// Notes the copies that the user, or the user's failover policy, has chosen.

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skep_model::node::testing;
 use skep_model::task::{ContainerStatus, PastFailure};
 use skep_model::work::{Action, VolumeOrders, WorkId, WorkOutput, WorkResult};
@@ -339,7 +340,7 @@ async fn run_task(
         let container_status = container_status(&task, &containers);
         let is_done = schema.is_some() && state == TaskState::Complete;
         let interruption = crate::images::interruption(&task).filter(|_| state.is_terminal() && !is_done);
-        let TaskStatus { restarts, past_failures, .. } = past.lock().expect("no thread panics").clone();
+        let TaskStatus { restarts, past_failures, .. } = past.lock().clone();
         let status = TaskStatus { timestamp, state, container_status, interruption, ..TaskStatus::default() };
         reporter.report(id, TaskStatus { restarts, past_failures, ..status });
         state
@@ -387,7 +388,7 @@ async fn run_task(
                     }
                     changed = desired.changed() => if changed.is_err() { return },
                     () = crate::images::crash(&task) => if restarts_in_place(&task) {
-                        add_crash(&mut past.lock().expect("no thread panics"), Timestamp::from_system(clock.now()));
+                        add_crash(&mut past.lock(), Timestamp::from_system(clock.now()));
                         observed = report(TaskState::Starting);
                     } else {
                         containers.exit(id, 1);

@@ -4,11 +4,11 @@
 //! worker swap their roles, and the root CA is rotated.
 
 use std::collections::BTreeSet;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use skep_chaos_tests::{ApiClient, Host, LIMIT, TestCluster, require_root, wait_for, wait_until};
 use skep_test_support::linearizability::{Event, Operation};
@@ -196,13 +196,13 @@ impl<'a> Run<'a> {
     }
 
     fn record(&self, register: usize, event: Event) {
-        self.histories[register].lock().unwrap().push(event);
+        self.histories[register].lock().push(event);
     }
 
     fn check_history(&self) {
         let mut all = Vec::new();
         for (register, history) in self.histories.iter().enumerate() {
-            let events = history.lock().unwrap();
+            let events = history.lock();
             if let Err(error) = skep_test_support::linearizability::check(&events) {
                 panic!("register {register} is not linearizable: {error}");
             }
@@ -226,7 +226,7 @@ impl<'a> Run<'a> {
             // Faults of the leader are the most dangerous ones.
             let leader = if rand::random() { self.roles().ok().and_then(|roles| roles.leader) } else { None };
             let number = leader.unwrap_or_else(random_host);
-            let mut faulty = self.faulty.lock().unwrap();
+            let mut faulty = self.faulty.lock();
             if !faulty.insert(number) {
                 continue;
             }
@@ -240,7 +240,7 @@ impl<'a> Run<'a> {
             self.note(&format!("n{number}: {fault:?}"));
             self.suffer(self.cluster.host(number), fault, Duration::from_millis(rand::random_range(200..5000)));
             self.note(&format!("n{number} works again"));
-            self.faulty.lock().unwrap().remove(&number);
+            self.faulty.lock().remove(&number);
         }
     }
 

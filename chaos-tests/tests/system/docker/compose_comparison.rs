@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, chown, symlink};
 use std::path::Path;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use skep_chaos_tests::{Dockerd, Host, NameServer, TestCluster, is_soak, require_root};
 
 use self::deployment::{Deployment, Engine};
@@ -39,7 +39,7 @@ fn containers_observe_the_same_as_with_docker_compose() {
     let variable = |name, default: u64| std::env::var(name).map_or(default, |text| text.parse().unwrap());
     let first = variable("SKEP_TEST_SEED", 1);
     let seeds = Mutex::new(first..first + variable("SKEP_COMPOSE_FILES", if is_soak() { 200 } else { 10 }));
-    let next_seed = || seeds.lock().unwrap().next();
+    let next_seed = || seeds.lock().next();
     let failures = Mutex::new(BTreeMap::new());
     std::thread::scope(|scope| {
         for _ in 0..PARALLEL_PROJECTS {
@@ -47,14 +47,14 @@ fn containers_observe_the_same_as_with_docker_compose() {
                 while let Some(seed) = next_seed() {
                     let outcome = compare(&cluster, &docker, &Project::generate(seed));
                     if !outcome.differences.is_empty() {
-                        failures.lock().unwrap().insert(seed, outcome);
+                        failures.lock().insert(seed, outcome);
                     }
                 }
             });
         }
     });
 
-    let failures = failures.into_inner().unwrap();
+    let failures = failures.into_inner();
     assert!(failures.is_empty(), "{}", report(&failures));
 }
 

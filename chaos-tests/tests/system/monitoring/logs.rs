@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::os::unix::net::UnixDatagram;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until};
 
@@ -309,7 +310,7 @@ fn start_cloud_server(host: &Host, reply: fn(&str, &str) -> (&'static str, Strin
             std::thread::spawn(move || {
                 while let Some((head, body)) = read_request(&client) {
                     let (status, text) = reply(&head, &body);
-                    requests_of_server.lock().unwrap().push((head, body));
+                    requests_of_server.lock().push((head, body));
                     respond(&mut client, status, &text);
                 }
             });
@@ -345,7 +346,7 @@ fn output_is_sent_to_amazon_cloudwatch() {
     let options = ["--name=chatty", "--log-opt=tag={{.Name}}", "--log-opt=awslogs-create-group=true"];
     host.ok(&[&run[..], &options, &["busybox", "seq", "1", "1000"]].concat());
     // The log driver sends all lines before the container's exit is reported.
-    let requests = requests.lock().unwrap();
+    let requests = requests.lock();
     let puts = requests.iter().filter(|(head, _)| head.contains("x-amz-target: Logs_20140328.PutLogEvents\r\n"));
     let puts: Vec<_> = puts.map(|(head, body)| (head, serde_json::from_str::<Value>(body).unwrap())).collect();
     let (head, first) = puts.first().unwrap();
@@ -385,7 +386,7 @@ fn output_is_sent_to_google_cloud_logging() {
     let labels = ["--label=team=bees", "--log-opt=labels=team"];
     let run = [&["run", "--name", "busy", "--log-driver", "gcplogs", &endpoint], &labels[..]].concat();
     host.ok(&[&run[..], &["busybox", "echo", "to google"]].concat());
-    let requests = requests.lock().unwrap();
+    let requests = requests.lock();
     let (head, body) = requests.iter().rfind(|(head, _)| head.starts_with("POST /v2/entries:write")).unwrap();
     assert!(head.contains("authorization: Bearer pass\r\n"), "{head}");
     let body: Value = serde_json::from_str(body).unwrap();

@@ -4,9 +4,10 @@
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_for, wait_until};
 
 /// Each service, with the texts that must explain it.
@@ -154,14 +155,14 @@ impl Inbox {
         let received = inbox.0.clone();
         std::thread::spawn(move || {
             for text in listener.incoming().filter_map(|stream| read(&mut BufReader::new(stream.ok()?)).ok()) {
-                received.lock().unwrap().push(text);
+                received.lock().push(text);
             }
         });
         inbox
     }
 
     pub(crate) fn with(&self, text: &str) -> Vec<String> {
-        self.0.lock().unwrap().iter().filter(|message| message.contains(text)).cloned().collect()
+        self.0.lock().iter().filter(|message| message.contains(text)).cloned().collect()
     }
 
     #[track_caller]

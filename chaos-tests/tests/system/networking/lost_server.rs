@@ -2,10 +2,10 @@
 //! three servers loses its power, and while all of them reboot.
 
 use std::collections::BTreeSet;
-use std::sync::Mutex;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde_json::Value;
 use skep_chaos_tests::{Example, Host, LIMIT, NameServer, TestCluster, require_root, wait_for, wait_until};
 use skep_model::survival::{Consequence, Effect, Topic};
@@ -56,7 +56,7 @@ impl Visitor<'_> {
             args.extend(item.iter().flat_map(|item| ["-d", item]));
             let ran = self.host.exec("curl", &args);
             let error = (!ran.success).then(|| format!("{target}: {}", ran.stderr.trim()));
-            self.requests.lock().unwrap().push(Request { item, ended_at: Instant::now(), error });
+            self.requests.lock().push(Request { item, ended_at: Instant::now(), error });
             if leave.recv_timeout(REQUEST_INTERVAL.saturating_sub(began.elapsed())) != Err(RecvTimeoutError::Timeout) {
                 return;
             }
@@ -64,7 +64,7 @@ impl Visitor<'_> {
     }
 
     fn since(&self, start: Instant) -> Vec<Request> {
-        self.requests.lock().unwrap().iter().filter(|request| request.ended_at > start).cloned().collect()
+        self.requests.lock().iter().filter(|request| request.ended_at > start).cloned().collect()
     }
 
     /// Waits until the last reads and orders after `start` have all succeeded.

@@ -1,10 +1,10 @@
 //! Clients that write all the time, and remember which writes were acknowledged.
 
 use std::collections::BTreeSet;
-use std::sync::Mutex;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde_json::json;
 use skep_chaos_tests::{ApiClient, Host, LIMIT, TestCluster, wait_until};
 
@@ -48,7 +48,7 @@ impl<'a> Load<'a> {
     pub(super) fn await_calm(&self) {
         let start = Instant::now();
         wait_until("the shop accepts orders", 2 * LIMIT, || {
-            let orders = self.orders.0.lock().unwrap();
+            let orders = self.orders.0.lock();
             let calm = orders.iter().rev().take_while(|order| order.sent_at > start && order.result.is_ok());
             (calm.count() >= CALM_ORDERS, format!("{:?}", orders.iter().rfind(|order| order.result.is_err())))
         });
@@ -98,7 +98,7 @@ impl Writes {
             let name = format!("{}-{number}", node.name());
             let sent_at = Instant::now();
             let result = send(&name);
-            self.0.lock().unwrap().push(Write { name, sent_at, ended_at: Instant::now(), result });
+            self.0.lock().push(Write { name, sent_at, ended_at: Instant::now(), result });
             if stop.recv_timeout(pause) != Err(RecvTimeoutError::Timeout) {
                 return;
             }
@@ -107,14 +107,14 @@ impl Writes {
 
     /// Describes the writes that were sent after `start`, and have failed.
     pub(super) fn failures_since(&self, start: Instant) -> Vec<String> {
-        let writes = self.0.lock().unwrap();
+        let writes = self.0.lock();
         let failed = writes.iter().filter(|write| write.sent_at > start && write.result.is_err());
         failed.map(|write| format!("{}, {:.1?} ago: {:?}", write.name, write.sent_at.elapsed(), write.result)).collect()
     }
 
     /// Returns the longest time between two acknowledgements.
     pub(super) fn longest_pause_since(&self, start: Instant) -> Duration {
-        let writes = self.0.lock().unwrap();
+        let writes = self.0.lock();
         let acknowledged = Vec::from_iter(writes.iter().filter(|write| write.sent_at > start && write.result.is_ok()));
         acknowledged.windows(2).map(|pair| pair[1].ended_at - pair[0].ended_at).max().unwrap()
     }
@@ -123,7 +123,7 @@ impl Writes {
     #[track_caller]
     pub(super) fn assert_stored(&self, stored: &str) -> usize {
         let stored = BTreeSet::from_iter(stored.lines());
-        let writes = self.0.lock().unwrap();
+        let writes = self.0.lock();
         let acknowledged = Vec::from_iter(writes.iter().filter(|write| write.result.is_ok()).map(|write| &*write.name));
         assert!(acknowledged.len() > writes.len() / 2, "only {} of {} writes worked", acknowledged.len(), writes.len());
         let lost = Vec::from_iter(acknowledged.iter().filter(|name| !stored.contains(*name)));
