@@ -5,6 +5,7 @@ mod api_schema;
 mod client;
 mod compatibility;
 mod compose_comparison;
+mod control_group;
 pub(crate) mod docker_behaviour;
 mod leave_swarm;
 mod requests;
