@@ -160,8 +160,10 @@ impl StateMachine {
 }
 
 pub(crate) fn apply_proposal(tables: &mut Tables, index: u64, proposal: &Proposal) -> Result<Commit, TransactionError> {
-    let transaction: Transaction =
-        encoding::decode(&proposal.0).map_err(|error| TransactionError::Unreadable(error.to_string()))?;
+    let transaction: Transaction = encoding::decode(&proposal.0).map_err(|error| {
+        tracing::error!(index, %error, "cannot decode an entry of the cluster's log: its changes are not applied");
+        TransactionError::Unreadable(error.to_string())
+    })?;
     let at = transaction.at;
     let changes = tables.apply(index, transaction)?;
     Ok(Commit { index, at, changes })

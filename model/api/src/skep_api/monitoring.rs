@@ -151,7 +151,7 @@ pub struct Histogram {
     pub warnings: Vec<String>,
 }
 
-/// A result of the network check.
+/// A result of the network check. Not part of Docker's API.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]

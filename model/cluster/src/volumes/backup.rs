@@ -50,6 +50,8 @@ pub struct BackupTarget {
     pub other_clusters: BTreeMap<ClusterId, Timestamp>,
     pub checks: Checks,
     /// The control addresses of the managers of the cluster from which this one was restored.
+    // Some stored clusters of format 10 do not have this field.
+    #[added]
     pub original_managers: Vec<String>,
 }
 
