@@ -161,7 +161,11 @@ impl StateMachine {
 
 pub(crate) fn apply_proposal(tables: &mut Tables, index: u64, proposal: &Proposal) -> Result<Commit, TransactionError> {
     let transaction: Transaction = encoding::decode(&proposal.0).map_err(|error| {
-        tracing::error!(index, %error, "cannot decode an entry of the cluster's log: its changes are not applied");
+        tracing::error!(
+            index,
+            error = skep_model::with_causes(&error),
+            "cannot decode an entry of the cluster's log: its changes are not applied"
+        );
         TransactionError::Unreadable(error.to_string())
     })?;
     let at = transaction.at;
