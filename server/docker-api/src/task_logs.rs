@@ -65,8 +65,14 @@ pub(crate) fn collect(
     // headers.
     let raw = !tasks.is_empty() && tasks.iter().all(|task| task.spec.container.tty);
     let (lines, stream) = mpsc::channel(QUEUED_FRAMES_MAX);
-    let relay =
-        TaskLogRelay { daemon: daemon.clone(), manager, options: params.options()?, lines, warned: Arc::default() };
+    let relay = TaskLogRelay {
+        daemon: daemon.clone(),
+        manager,
+        options: params.options()?,
+        lines,
+        warned: Arc::default(),
+        shares: Arc::default(),
+    };
     let mut known = BTreeSet::new();
     for task in tasks.into_iter().filter(|task| task.status.state >= TaskState::Preparing) {
         known.insert(task.id);
@@ -108,6 +114,39 @@ impl LogPosition {
     }
 }
 
+/// Divides the log of a container among the tasks that have had it, so that a client gets each line once.
+///
+/// A reader may only notice the end of its task when the next one has already written lines.
+#[derive(Default)]
+struct LogShares {
+    /// The time of the last line that each task's reader has forwarded.
+    forwarded: BTreeMap<TaskId, Timestamp>,
+    /// The time after which the lines of a task's container belong to a later task.
+    ends: BTreeMap<TaskId, Timestamp>,
+}
+
+impl LogShares {
+    /// Returns whether the reader of `task` forwards a line with this time.
+    fn claim(&mut self, task: TaskId, time: Timestamp) -> bool {
+        if self.ends.get(&task).is_some_and(|end| time > *end) {
+            return false;
+        }
+        self.forwarded.insert(task, time);
+        true
+    }
+
+    /// Ends the shares of a container's earlier tasks, which are given with the times at which they have ended. Returns
+    /// the time after which the lines belong to the next task.
+    fn hand_over(&mut self, earlier: &BTreeMap<TaskId, Timestamp>) -> Option<Timestamp> {
+        let forwarded = earlier.keys().filter_map(|task| self.forwarded.get(task));
+        let end = *earlier.values().chain(forwarded).max()?;
+        for task in earlier.keys() {
+            self.ends.entry(*task).or_insert(end);
+        }
+        Some(end)
+    }
+}
+
 /// Forwards the logs of tasks to one client.
 #[derive(Clone)]
 struct TaskLogRelay {
@@ -117,6 +156,7 @@ struct TaskLogRelay {
     lines: mpsc::Sender<RelayedLine>,
     /// The time of the last warning about each unreachable node.
     warned: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
+    shares: Arc<Mutex<LogShares>>,
 }
 
 impl TaskLogRelay {
@@ -157,7 +197,8 @@ impl TaskLogRelay {
             let started = tasks.iter().filter(|task| task.status.state >= TaskState::Running || task.has_process());
             for task in started.filter(|task| known.insert(task.id)) {
                 let Some(mut reader) = self.reader(task.clone()) else { continue };
-                reader.position = end_of_previous_task(task, &tasks).map(LogPosition::after_time);
+                reader.position =
+                    self.shares.lock().hand_over(&earlier_tasks(task, &tasks)).map(LogPosition::after_time);
                 reader.spawn();
             }
             tokio::select! {
@@ -168,13 +209,14 @@ impl TaskLogRelay {
     }
 }
 
-/// Returns the time at which the previous task of an inherited container has ended. The lines until then are old.
-fn end_of_previous_task(task: &Task, tasks: &[Arc<Task>]) -> Option<Timestamp> {
-    let container = &task.inherited.as_ref()?.id;
-    let ended = tasks.iter().filter(|other| other.id != task.id).map(|other| &other.status);
-    let same =
-        ended.filter(|status| status.container_status.as_ref().is_some_and(|own| own.container_id == *container));
-    same.map(|status| status.timestamp).max()
+/// Returns the tasks from which `task` has inherited its container, with the times at which they have ended.
+fn earlier_tasks(task: &Task, tasks: &[Arc<Task>]) -> BTreeMap<TaskId, Timestamp> {
+    let Some(inherited) = &task.inherited else { return BTreeMap::new() };
+    let had_container = |other: &&Arc<Task>| {
+        other.meta.created_at < task.meta.created_at
+            && other.status.container_status.as_ref().is_some_and(|own| own.container_id == inherited.id)
+    };
+    tasks.iter().filter(had_container).map(|other| (other.id, other.status.timestamp)).collect()
 }
 
 /// Reads the log of one task from its node.
@@ -290,7 +332,8 @@ impl TaskLogReader {
                 continue;
             }
             self.position = Some(position);
-            if tail != Some(0) {
+            let is_own = self.relay.shares.lock().claim(self.task.id, line.time);
+            if is_own && tail != Some(0) {
                 self.send(line).await;
             }
         }
@@ -316,5 +359,28 @@ impl TaskLogReader {
     async fn warn(&self, problem: &str) {
         let text = format!("warning: {problem}\n");
         self.send(LogLine { text, stream: LogSource::Stderr, time: Timestamp::NEVER }).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn line_that_two_readers_of_a_container_get_is_forwarded_once() {
+        let [old, new] = [1, 2].map(TaskId::from_u128);
+        let at = Timestamp::from_nanos;
+        let ended = BTreeMap::from([(old, at(20))]);
+
+        // The old reader gets the new task's line at 30 before the new reader starts.
+        let mut shares = LogShares::default();
+        assert!(shares.claim(old, at(10)) && shares.claim(old, at(30)));
+        assert_eq!(shares.hand_over(&ended), Some(at(30)));
+
+        // It gets that line afterwards, and is also late with its own.
+        let mut shares = LogShares::default();
+        assert_eq!(shares.hand_over(&ended), Some(at(20)));
+        assert!(shares.claim(new, at(30)));
+        assert!(shares.claim(old, at(10)) && !shares.claim(old, at(30)));
     }
 }
