@@ -101,7 +101,8 @@ impl Filters {
     pub fn until(&self) -> Result<Option<Timestamp>, String> {
         let Some(text) = self.values("until").next() else { return Ok(None) };
         let now = Timestamp::from_system(std::time::SystemTime::now());
-        let ago = parse_duration(text).and_then(|ago| i64::try_from(ago.as_nanos()).ok());
+        // As in dockerd, "0" is the start of 1970, not a duration.
+        let ago = parse_duration(text).filter(|_| text != "0").and_then(|ago| i64::try_from(ago.as_nanos()).ok());
         let ago = ago.map(|ago| Timestamp::from_nanos(now.as_nanos() - ago));
         ago.or_else(|| absolute_time(text, jiff::tz::TimeZone::system()))
             .map(Some)
@@ -148,5 +149,11 @@ mod tests {
         let labels = |pairs: &[(&str, &str)]| pairs.iter().map(|&(k, v)| (k.into(), v.into())).collect();
         assert!(filters.labels("label", &labels(&[("a", ""), ("b", "2")])));
         assert!(!filters.labels("label", &labels(&[("a", ""), ("b", "3")])));
+    }
+
+    #[test]
+    fn until_zero_is_the_start_of_1970() {
+        let filters = Filters([("until".to_owned(), ["0".to_owned()].into())].into());
+        assert_eq!(filters.until(), Ok(Some(Timestamp::from_nanos(0))));
     }
 }
