@@ -1,4 +1,4 @@
-//! Commands that show what has happened, and what is wrong.
+//! Commands that show logs, events and problems.
 
 pub(crate) mod alert;
 pub(crate) mod bug_report;

@@ -135,8 +135,8 @@ impl LogShares {
         true
     }
 
-    /// Ends the shares of a container's earlier tasks, which are given with the times at which they have ended. Returns
-    /// the time after which the lines belong to the next task.
+    /// Passes a container's log to its next task. `earlier` has the end time of each earlier task. Returns the time
+    /// after which the lines belong to the next task.
     fn hand_over(&mut self, earlier: &BTreeMap<TaskId, Timestamp>) -> Option<Timestamp> {
         let forwarded = earlier.keys().filter_map(|task| self.forwarded.get(task));
         let end = *earlier.values().chain(forwarded).max()?;

@@ -29,7 +29,7 @@ const SNAPSHOT_INTERVAL: u64 = 10_000;
 const LOG_ENTRIES_KEPT: u64 = 500;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What this node does at the moment, besides running tasks.
+/// The node's current role, with the state of its manager.
 #[derive(Clone, Default)]
 pub(super) enum Role {
     /// No manager runs, and none has failed.

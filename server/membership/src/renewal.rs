@@ -29,7 +29,7 @@ const REISSUE_JITTER: Duration = Duration::from_millis(500);
 /// Delay between attempts to get a certificate from a new root CA.
 const REISSUE_RETRY: Duration = Duration::from_secs(2);
 
-/// What the leader requires of the node's certificate.
+/// The leader's requirements for the node's certificate.
 pub(super) struct CertificateRequirements {
     /// The public key of the CA that should sign the certificate.
     pub(super) issuer_public_key: String,

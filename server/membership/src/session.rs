@@ -1,4 +1,4 @@
-//! What a node knows of its sessions with the leader.
+//! The status of the node's sessions with the leader.
 
 use parking_lot::Mutex;
 

@@ -31,7 +31,7 @@ fn init_installs_a_server_and_creates_a_context() {
     });
     assert_eq!(server.exec("ls", &["-A", "/usr/local"]).stdout, "");
 
-    // So is one that needs a library which the server does not have.
+    // A binary that needs a missing library is also refused.
     let dynamic = laptop.dir().join("dynamic").display().to_string();
     assert!(laptop.exec("sh", &["-c", &format!("LC_ALL=C sed s/libc.so.6/libq.so.6/ /bin/true >{dynamic}")]).success);
     let refused = init(&["--program", &dynamic]);

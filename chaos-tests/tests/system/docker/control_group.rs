@@ -25,7 +25,7 @@ const START_MARGIN: Duration = Duration::from_secs(5);
 /// The time after a fault that always counts as part of it, because the end of a fault can do harm, too.
 const AFTERMATH: Duration = Duration::from_secs(10);
 
-/// What a fault has cost.
+/// The measured effects of a fault.
 #[derive(Clone, Copy, Debug)]
 struct Harm {
     failed_requests: usize,

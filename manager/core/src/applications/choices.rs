@@ -30,7 +30,7 @@ pub enum MissingCredentials {
     Keep,
 }
 
-/// What happens if there is a newer release than the client knows, or one that is still being deployed.
+/// The action if another release is unfinished, or newer than the one that the client knows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible)]
 pub enum OnConflict {
     #[default]
@@ -46,7 +46,7 @@ pub enum TrustChange {
     Grant,
 }
 
-/// What the client has read the files for. Only files that were read for a preview can be deployed to one.
+/// The target of a deployment. A preview only accepts files that the client has read for a preview.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible)]
 pub enum Destination {
     #[default]
@@ -54,7 +54,7 @@ pub enum Destination {
     Preview,
 }
 
-/// The program whose meaning the files have.
+/// Whether the files follow the rules of Swarm or of Compose.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible)]
 pub enum Dialect {
     #[default]

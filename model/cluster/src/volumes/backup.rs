@@ -268,7 +268,7 @@ pub struct Attempt {
     pub error: Option<String>,
 }
 
-/// What a cluster that was created from a backup lacks, or does differently.
+/// The differences between a restored cluster and the original.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
