@@ -10,7 +10,7 @@ use futures::{Stream, StreamExt as _};
 use openraft::storage::{EntryResponder, RaftLogStorage as _, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{BasicNode, EntryPayload, Membership, OptionalSend, RaftLogReader as _};
 use skep_model::Object;
-use skep_model::encoding::{self, ListEncoder};
+use skep_model::encoding::{self, DecodeError, ListEncoder, codec};
 use skep_tables::{Commit, Tables, Transaction, TransactionError};
 use tokio::sync::{broadcast, watch};
 
@@ -105,7 +105,7 @@ impl StateMachine {
             if let EntryPayload::Normal(proposal) = &entry.payload {
                 // Ignore a rejected transaction. Applying is deterministic, so every manager
                 // rejects it in the same way, and it changes no objects.
-                drop(apply_proposal(&mut self.tables, entry.log_id.index, proposal));
+                drop(apply_proposal(&mut self.tables, entry.log_id.index, proposal)?);
             }
             self.applied = Some(entry.log_id);
         }
@@ -136,14 +136,14 @@ impl StateMachine {
     }
 
     /// Applies and publishes entries. Only then does it answer their proposers, who must be able to read their writes.
-    fn apply_batch(&mut self, batch: Vec<EntryResponder<TypeConfig>>) {
+    fn apply_batch(&mut self, batch: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
         let (mut commits, mut answers) = (Vec::new(), Vec::new());
         for (entry, responder) in batch {
             let index = entry.log_id.index;
             let outcome = match entry.payload {
                 EntryPayload::Blank => Ok(()),
                 EntryPayload::Normal(proposal) => {
-                    apply_proposal(&mut self.tables, index, &proposal).map(|commit| commits.push(commit))
+                    apply_proposal(&mut self.tables, index, &proposal)?.map(|commit| commits.push(commit))
                 }
                 EntryPayload::Membership(membership) => {
                     self.membership = StoredMembership::new(Some(entry.log_id), membership);
@@ -156,21 +156,34 @@ impl StateMachine {
         }
         self.published.publish(self.tables.clone(), commits);
         answers.into_iter().for_each(|(responder, outcome)| responder.send(outcome));
+        Ok(())
     }
 }
 
-pub(crate) fn apply_proposal(tables: &mut Tables, index: u64, proposal: &Proposal) -> Result<Commit, TransactionError> {
-    let transaction: Transaction = encoding::decode(&proposal.0).map_err(|error| {
-        tracing::error!(
-            index,
-            error = skep_model::with_causes(&error),
-            "cannot decode an entry of the cluster's log: its changes are not applied"
-        );
-        TransactionError::Unreadable(error.to_string())
-    })?;
+/// Applies the transaction of the log entry `index`. The inner error is a rejection, which is the same on all managers.
+///
+/// Fails if this binary cannot decode the entry. Its author may have applied it, so skipping it would lose its changes.
+pub(crate) fn apply_proposal(
+    tables: &mut Tables,
+    index: u64,
+    proposal: &Proposal,
+) -> io::Result<Result<Commit, TransactionError>> {
+    let transaction: Transaction = match encoding::decode(&proposal.0) {
+        Ok(transaction) => transaction,
+        Err(DecodeError::Damaged(codec::DecodeError::LimitExceeded)) => {
+            return Ok(Err(TransactionError::Unreadable("it needs too much memory".to_owned())));
+        }
+        Err(error) => {
+            let cause = skep_model::with_causes(&error);
+            let message = format!(
+                "this version of skep cannot decode entry {index} of the cluster's log ({cause}): \
+                 install the version that wrote it"
+            );
+            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+        }
+    };
     let at = transaction.at;
-    let changes = tables.apply(index, transaction)?;
-    Ok(Commit { index, at, changes })
+    Ok(tables.apply(index, transaction).map(|changes| Commit { index, at, changes }))
 }
 
 fn invalid(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
@@ -193,7 +206,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         while let Some(batch) = batches.next().await {
             let batch = batch.into_iter().collect::<io::Result<Vec<_>>>()?;
             let len: usize = batch.iter().map(|(entry, _)| proposal_len(entry)).sum();
-            if len < LARGE_BATCH_LEN { self.apply_batch(batch) } else { crate::compute(|| self.apply_batch(batch)) }
+            if len < LARGE_BATCH_LEN { self.apply_batch(batch)? } else { crate::compute(|| self.apply_batch(batch))? }
         }
         Ok(())
     }
@@ -255,4 +268,76 @@ pub(crate) fn encode_parts(tables: &Tables) -> SnapshotParts {
     }
     parts.push(part.finish().into());
     parts
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::storage::IOFlushed;
+    use skep_model::Timestamp;
+    use skep_model::node::testing;
+
+    use super::*;
+    use crate::disk::SledDisk;
+    use crate::log::OnCorruption;
+    use crate::raft_types::{Entry, Vote};
+    use crate::seal::DataKey;
+
+    fn creation(node: u128) -> Vec<u8> {
+        let mut transaction = Transaction::new(Timestamp::NEVER);
+        transaction.create(testing::node(node));
+        encoding::encode(&transaction)
+    }
+
+    /// Applies a log that has `second` between two good entries: once as Raft does, and once as a recovery does.
+    /// Returns both results, each with the number of nodes afterwards.
+    async fn apply_around(second: Vec<u8>) -> [(io::Result<()>, usize); 2] {
+        let entries = (1..).zip([creation(1), second, creation(3)]).map(|(index, bytes)| Entry {
+            log_id: LogId::new(*Vote::new(1, 1).leader_id(), index),
+            payload: EntryPayload::Normal(Proposal(bytes.into())),
+        });
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Arc::new(SledDisk::open(dir.path()).unwrap());
+        let mut log = LogStore::open(disk, &DataKey::generate(), OnCorruption::Fail).await.unwrap();
+        log.append(entries.clone(), IOFlushed::noop()).await.unwrap();
+        log.sync().await.unwrap();
+
+        let [mut running, mut recovering] =
+            [(); 2].map(|()| StateMachine::load(log.clone(), Arc::new(PublishedState::new())).unwrap());
+        [
+            (
+                running.apply(futures::stream::iter(entries.map(|entry| Ok((entry, None))))).await,
+                running.tables.nodes.len(),
+            ),
+            (recovering.apply_log().await.map(drop), recovering.tables.nodes.len()),
+        ]
+    }
+
+    #[tokio::test]
+    async fn entry_that_cannot_be_decoded_is_never_skipped() {
+        let mut cut = creation(2);
+        cut.pop();
+        let mut newer = creation(2);
+        newer[0] += 1;
+        for second in [cut, newer] {
+            for (result, nodes) in apply_around(second).await {
+                let error = result.unwrap_err().to_string();
+                assert!(error.contains("cannot decode entry 2"), "{error}");
+                assert_eq!(nodes, 1);
+            }
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn entry_beyond_the_limit_on_memory_is_rejected_and_the_next_one_applied() {
+        let mut spec = skep_model::ServiceSpec::default();
+        let count = encoding::DECODED_LEN_MAX / size_of::<String>() + 1;
+        Arc::make_mut(&mut spec.task_template).container.args = vec![String::new(); count];
+        let id = skep_model::ServiceId::from_u128(1);
+        let mut transaction = Transaction::new(Timestamp::NEVER);
+        transaction.create(skep_model::Service::new(id, skep_model::Owner::Cluster, spec, Timestamp::NEVER));
+        for (result, nodes) in apply_around(encoding::encode(&transaction)).await {
+            result.unwrap();
+            assert_eq!(nodes, 2);
+        }
+    }
 }

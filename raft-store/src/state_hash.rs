@@ -110,7 +110,7 @@ fn replay(log: &LogStore, tables: &mut Tables, last: u64) -> io::Result<bool> {
         let Some(entry) = log.entry(index)? else { return Ok(false) };
         if let EntryPayload::Normal(proposal) = &entry.payload {
             // A transaction that is rejected now was also rejected when it was first applied.
-            drop(apply_proposal(tables, index, proposal));
+            drop(apply_proposal(tables, index, proposal)?);
         }
         tables.index = index;
     }
