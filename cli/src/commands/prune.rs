@@ -51,7 +51,7 @@ pub(crate) struct PruneArgs {
 
 #[derive(clap::Args)]
 pub(crate) struct PruneAllArgs {
-    /// Remove all unused images or volumes, not just dangling or anonymous ones
+    /// Remove all unused images, not just dangling ones
     #[arg(short, long)]
     all: bool,
     #[command(flatten)]

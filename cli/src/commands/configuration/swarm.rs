@@ -131,19 +131,19 @@ pub(crate) struct DataPathAddrArg {
 
 #[derive(Clone, Debug, Default, PartialEq, clap::Args)]
 pub(crate) struct SwarmSettingsArgs {
-    /// Validity period for node certificates, such as 2160h
+    /// Validity period for node certificates [default: 2160h]
     #[arg(long, value_name = "TIME")]
     cert_expiry: Option<String>,
-    /// Dispatcher heartbeat period, such as 5s
+    /// Dispatcher heartbeat period, such as 5s; 0 chooses it by the number of nodes [default: 0]
     #[arg(long, value_name = "TIME")]
     dispatcher_heartbeat: Option<String>,
-    /// Task history retention limit per slot
+    /// Task history retention limit per slot [default: 5]
     #[arg(long, value_name = "N")]
     task_history_limit: Option<i64>,
-    /// Number of log entries between Raft snapshots
+    /// Number of log entries between Raft snapshots [default: 10000]
     #[arg(long, value_name = "N")]
     snapshot_interval: Option<u64>,
-    /// Number of additional Raft snapshots to retain
+    /// Number of additional Raft snapshots to retain [default: 0]
     #[arg(long, value_name = "N")]
     max_snapshots: Option<u64>,
     /// Enable manager autolocking (requiring an unlock key to start a stopped manager)

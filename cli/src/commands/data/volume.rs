@@ -94,6 +94,7 @@ pub(crate) enum VolumeCommand {
         new_name: String,
     },
     /// Remove unused local volumes
+    #[command(mut_arg("all", |all| all.help("Remove all unused volumes, not just anonymous ones")))]
     Prune(PruneAllArgs),
 }
 

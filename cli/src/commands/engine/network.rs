@@ -99,7 +99,7 @@ pub(crate) enum NetworkCommand {
 
 #[derive(clap::Args)]
 pub(crate) struct NetworkCreateArgs {
-    /// Driver to manage the network: bridge (one host) or overlay (whole cluster) [default: bridge]
+    /// Driver to manage the network: bridge (one host), overlay (whole cluster) or macvlan (the host's LAN) [default: bridge]
     #[arg(short, long)]
     driver: Option<String>,
     /// Subnet in CIDR format, such as 10.5.0.0/24; one IPv4 and one IPv6 subnet are possible

@@ -13,7 +13,7 @@ use crate::commands::values::{lifetime, nanos};
 #[derive(Default, PartialEq, clap::Args)]
 #[command(next_help_heading = "Cluster", mut_arg("external_ca", |unsupported| unsupported.hide(true)))]
 pub(super) struct ClusterSettingsArgs {
-    /// Time before the tasks of a node that is down are rescheduled, such as 10s
+    /// Time before the tasks of a node that is down are rescheduled [default: 10s]
     #[arg(long, value_name = "TIME")]
     node_down_delay: Option<String>,
     /// Time before another node replaces a manager that is down; 0 turns this off [default: 30m]
