@@ -291,7 +291,7 @@ mod tests {
     /// Applies a log that has `second` between two good entries: once as Raft does, and once as a recovery does.
     /// Returns both results, each with the number of nodes afterwards.
     async fn apply_around(second: Vec<u8>) -> [(io::Result<()>, usize); 2] {
-        let entries = (1..).zip([creation(1), second, creation(3)]).map(|(index, bytes)| Entry {
+        let entries = (0..).zip([creation(1), second, creation(3)]).map(|(index, bytes)| Entry {
             log_id: LogId::new(*Vote::new(1, 1).leader_id(), index),
             payload: EntryPayload::Normal(Proposal(bytes.into())),
         });
@@ -321,7 +321,7 @@ mod tests {
         for second in [cut, newer] {
             for (result, nodes) in apply_around(second).await {
                 let error = result.unwrap_err().to_string();
-                assert!(error.contains("cannot decode entry 2"), "{error}");
+                assert!(error.contains("cannot decode entry 1"), "{error}");
                 assert_eq!(nodes, 1);
             }
         }
