@@ -10,6 +10,7 @@ mod image_sharing;
 mod private_images;
 mod races;
 mod registries;
+mod run_options;
 mod runtimes;
 mod storage;
 mod volumes;

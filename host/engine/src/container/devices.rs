@@ -77,6 +77,14 @@ pub(crate) fn nodes(config: &ContainerConfig) -> Vec<LinuxDevice> {
     nodes.iter().map(DeviceFile::to_spec).collect()
 }
 
+/// Refuses nodes outside of `/dev`. libcontainer would leave them in the container's layer or in a mounted directory, and
+/// then fail at the next start.
+pub(crate) fn check_paths<'a>(mut nodes: impl Iterator<Item = &'a LinuxDevice>) -> io::Result<()> {
+    let Some(node) = nodes.find(|node| !node.path().starts_with("/dev")) else { return Ok(()) };
+    let message = format!("cannot create the device {}: use a path in /dev", node.path().display());
+    Err(io::Error::new(io::ErrorKind::InvalidInput, message))
+}
+
 /// Returns the device node at `host_path`, to be created at `path`, in the format of the OCI
 /// runtime spec.
 pub(crate) fn node_at(host_path: &str, path: &str) -> io::Result<LinuxDevice> {

@@ -42,7 +42,7 @@ pub(crate) fn updatable_limits(config: &ContainerConfig) -> LinuxResources {
     let limits = &config.limits;
     let mut resources = LinuxResources::default();
     resources.set_cpu(Some(cpu_limits(limits))).set_memory(Some(memory_limits(limits)));
-    if limits.pids > 0 {
+    if limits.pids != 0 {
         let mut pids = LinuxPids::default();
         pids.set_limit(limits.pids);
         resources.set_pids(Some(pids));

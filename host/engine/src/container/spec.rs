@@ -218,6 +218,9 @@ pub(crate) fn capability_sets(bounding: Capabilities, is_root: bool) -> LinuxCap
 pub(crate) fn build(config: &ContainerConfig, inputs: &OciSpecInputs<'_>, cdi_dirs: &[PathBuf]) -> io::Result<Spec> {
     let mut spec = base_spec(config, inputs)?;
     cdi::apply(&config.cdi_devices, cdi_dirs, &mut spec).map_err(io::Error::other)?;
+    if config.runtime.is_none() {
+        devices::check_paths(spec.linux().iter().flat_map(|linux| linux.devices().iter().flatten()))?;
+    }
     let mounts = list(spec.mounts_mut());
     let planned = mounts.iter().map(|mount| PlannedMount {
         target: oci::mount_target(mount),
@@ -402,7 +405,8 @@ fn mounts(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Vec<Mount> {
                 options.extend(defaults.map(str::to_owned));
                 options.extend(own.iter().cloned());
                 options.extend(size_bytes.map(|size| format!("size={size}")));
-                options.extend(mode.map(|mode| format!("mode={mode:o}")));
+                // Without a mode, the runtime takes that of the mount point, which the first start creates with 755.
+                options.push(format!("mode={:o}", mode.unwrap_or(0o1777)));
                 ("tmpfs", "tmpfs".to_owned())
             }
         };

@@ -263,6 +263,10 @@ impl Containers {
             .cgroup
             .block
             .extend(removed_limits(&container.config().limits.cgroup.block, &limits.cgroup.block));
+        if limits.pids == 0 && container.config().limits.pids > 0 {
+            // The cgroup keeps a limit that is left out.
+            updated.limits.pids = -1;
+        }
         if matches!(container.state(), ContainerState::Running(_)) {
             container.require_writable()?;
             let cgroup = self.runtimes.cgroup(&container);
