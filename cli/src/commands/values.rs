@@ -44,7 +44,8 @@ pub(crate) fn nanos(text: Option<&String>) -> anyhow::Result<Option<Nanos>> {
 
 /// Parses a positive duration that may also be a number of days, such as `90d`.
 pub(crate) fn lifetime(text: &str) -> Result<std::time::Duration, &'static str> {
-    parse_duration(text).filter(|it| !it.is_zero()).ok_or("expected a duration such as 30m, 12h or 90d")
+    let fits = |duration: &std::time::Duration| i64::try_from(duration.as_nanos()).is_ok_and(|nanos| nanos > 0);
+    parse_duration(text).filter(fits).ok_or("expected a duration such as 30m, 12h or 90d")
 }
 
 /// Parses an optional size in bytes. `-1` means unlimited.
