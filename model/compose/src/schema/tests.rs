@@ -30,7 +30,7 @@ and check these keys. They download the schema of Compose's own keys. Without in
 
 ## Values
 
-- A *duration* is written `500ms`, `30s`, `5m` or `1h30m`, and a *size* `512k`, `10m` or `2g`.
+- A *duration* is written `500ms`, `30s`, `1h30m`, `90d` or `2w`, and a *size* `512k`, `10m` or `2g`.
 - A *flag* is `true` or `false`, and is `false` by default.
 - Each value can contain variables, such as `${DOMAIN}`.
 ";
