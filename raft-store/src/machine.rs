@@ -160,9 +160,10 @@ impl StateMachine {
     }
 }
 
-/// Applies the transaction of the log entry `index`. The inner error is a rejection, which is the same on all managers.
+/// Applies the transaction in log entry `index`.
 ///
-/// Fails if this binary cannot decode the entry. Its author may have applied it, so skipping it would lose its changes.
+/// The inner error means that the transaction is rejected. All managers reject the same transactions. The outer error
+/// means that this binary cannot decode the entry. The manager must then stop, because skipping the entry would lose data.
 pub(crate) fn apply_proposal(
     tables: &mut Tables,
     index: u64,

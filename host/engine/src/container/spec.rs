@@ -405,7 +405,7 @@ fn mounts(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Vec<Mount> {
                 options.extend(defaults.map(str::to_owned));
                 options.extend(own.iter().cloned());
                 options.extend(size_bytes.map(|size| format!("size={size}")));
-                // Without a mode, the runtime takes that of the mount point, which the first start creates with 755.
+                // Always pass a mode. Otherwise, the runtime copies the mount point's mode, which is often 755.
                 options.push(format!("mode={:o}", mode.unwrap_or(0o1777)));
                 ("tmpfs", "tmpfs".to_owned())
             }

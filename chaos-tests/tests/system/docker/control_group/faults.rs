@@ -105,7 +105,7 @@ impl Fault {
 
 fn break_link(shop: &Shop, database: &Database) {
     let packets = match shop.setup {
-        // A single host has no link between hosts, so nothing breaks.
+        // With one host, there is no link to break.
         Setup::Compose | Setup::OneNode => return,
         // The only link also carries the orders, so only the connection to the manager breaks.
         Setup::TwoNodes => "tcp sport 2377".to_owned(),
